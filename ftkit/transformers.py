@@ -23,10 +23,11 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import TrainOutput, get_last_checkpoint
 
 from ftkit.algorithms.batches import Batches, deal
-from ftkit.algorithms.hsdp import Replica, replicate
+from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.numbers import average_statistics
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.prepared import refuse_ranks
+from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, Overtaken
 from ftkit.manager import Manager
 

@@ -28,6 +28,14 @@ def wait_until(condition: Callable[[], Any], timeout_s: float = 15.0, what: str 
         time.sleep(0.01)
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("gpu"):
+        import torch  # most tests do without
+
+        if not torch.cuda.is_available():
+            pytest.skip("needs a CUDA device; `make emulated` runs it without")
+
+
 @pytest.fixture(autouse=True)
 def _signals() -> Iterator[None]:
     """Commands that tests call in this process take signals; which test comes next must not matter."""

@@ -30,16 +30,18 @@ def clip_grad_norm_(
 ) -> torch.Tensor:
     """Scale the gradients so that their norm is at most `max_norm`; return what it was.
 
-    All ranks of all groups call it between backward and `step`. In a pipeline `stages` is the mesh along
-    which its stages lie, such as `mesh["pp"]`: each rank gives the parameters of its own.
+    All ranks of all groups call it between backward and `step`. In a pipeline each rank gives the parameters
+    of its own stages. If no schedule of torch's runs them, `stages` is the mesh along which they lie.
 
     Raises:
         RuntimeError: with `error_if_nonfinite`, the norm is no finite number; on all ranks alike.
     """
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+    manager.passes.end()  # what was only accumulated is averaged first
+    pipeline = _pipeline_of(manager, parameters) if stages is None else stages.get_group()
     grads = [p.grad for p in parameters if p.grad is not None]
     nothing = torch.zeros(1, device=parameters[0].device if parameters else None)
-    total = _agree(manager, _group_norm(grads, norm_type, stages, nothing))
+    total = _agree(manager, _group_norm(grads, norm_type, pipeline, nothing))
     if error_if_nonfinite and not total.isfinite():
         raise RuntimeError(f"the norm of the gradients is {total.item()}, so they cannot be clipped")
     with torch.no_grad():
@@ -47,8 +49,16 @@ def clip_grad_norm_(
     return total
 
 
+def _pipeline_of(manager: Manager, parameters: list[torch.Tensor]) -> dist.ProcessGroup | None:
+    """Return the ranks that hold the other stages, if these are the parameters of a pipeline."""
+    for replica in manager.passes.replicas:
+        if replica.pipeline is not None and not (parameters and replica.parameters.isdisjoint(parameters)):
+            return replica.pipeline
+    return None
+
+
 def _group_norm(
-    grads: list[torch.Tensor], norm_type: float, stages: DeviceMesh | None, nothing: torch.Tensor
+    grads: list[torch.Tensor], norm_type: float, stages: dist.ProcessGroup | None, nothing: torch.Tensor
 ) -> torch.Tensor:
     """Return the norm of all gradients of this group; torch's own knows one mesh at a time.
 
@@ -63,11 +73,11 @@ def _group_norm(
     if math.isinf(norm_type):
         total = total.max()
         if stages is not None:
-            dist.all_reduce(total, dist.ReduceOp.MAX, group=stages.get_group())
+            dist.all_reduce(total, dist.ReduceOp.MAX, group=stages)
         return total
     total = total.pow(norm_type).sum()
     if stages is not None:
-        dist.all_reduce(total, group=stages.get_group())
+        dist.all_reduce(total, group=stages)
     return total.pow(1 / norm_type)
 
 

@@ -1,6 +1,6 @@
 """Wrap a model as torch's DistributedDataParallel does, to average its gradients over the replica groups.
 
-Torch's reducer has no part in it: whole models are averaged as sharded ones are (`hsdp`).
+Torch's reducer has no part in it: whole models are averaged as sharded ones are (`replica`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.buckets import BUCKET_BYTES
-from ftkit.algorithms.hsdp import Replica
+from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import move_inputs
 from ftkit.errors import ConfigError
 from ftkit.groups.quantized import Quantize, codec_of

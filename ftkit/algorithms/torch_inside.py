@@ -6,10 +6,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import _find_tensors
 
@@ -143,11 +144,6 @@ class ShardGroup:
         return int(getattr(self._group.mesh_info, "shard_mesh_size", 1))
 
     @property
-    def trained(self) -> set[torch.Tensor]:
-        """Those that require a gradient now."""
-        return {parameter for parameter in self.parameters if parameter.requires_grad}
-
-    @property
     def averages(self) -> bool:
         """Whether the next backward pass is to average over copies of the model.
 
@@ -170,6 +166,21 @@ def shard_groups(module: torch.nn.Module) -> list[ShardGroup]:
             for group in groups:
                 found.setdefault(id(group), ShardGroup(group, place))
     return list(found.values())
+
+
+class ScheduleStep:
+    """A call of `step` of a pipeline's schedule."""
+
+    def __init__(self, schedule: Any, options: Mapping[str, object]) -> None:
+        stages = schedule._stages if hasattr(schedule, "_stages") else [schedule._stage]
+        self.stages: list[torch.nn.Module] = [stage.submod for stage in stages]
+        """Those on this rank."""
+        self.ranks: dist.ProcessGroup | None = stages[0].group or dist.group.WORLD
+        """Over which the stages lie."""
+        self.trains = bool(schedule._has_backward)
+        """Not so without a loss, nor within the schedule's `eval`."""
+        self.is_last = bool(options.get("finalize_gradients", True))
+        """Else FSDP2 keeps the gradients back for a later call (from torch 2.15 on)."""
 
 
 class ModuleHook:

@@ -20,6 +20,8 @@ class Replica(Protocol):
     parameters: Set[torch.Tensor]
     num_shards: int
     """Over how many ranks of its group FSDP divides it; each of them computes with samples of its own."""
+    pipeline: torch.distributed.ProcessGroup | None
+    """The ranks over which its stages lie, once a schedule has run them."""
     came: int | None
     """The number of the last backward pass that has come through what is wrapped."""
 

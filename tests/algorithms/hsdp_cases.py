@@ -25,9 +25,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import ftkit
 from ftkit.algorithms.gradients import local
-from ftkit.algorithms.hsdp import Replica
+from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import shard_groups
-from ftkit.errors import ConfigError, FtkitError
+from ftkit.errors import ConfigError
 from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
 
@@ -399,8 +399,8 @@ def summed_in(place: Place, settings: dict[str, Any], reduce_dtype: torch.dtype 
     return whole(model.weight.grad).max().item()
 
 
-def forgotten_parameter(place: Place, settings: dict[str, Any]) -> str:
-    """Run a pipeline whose stages do not use all they have; return what the optimizer says."""
+def forgotten_parameter(place: Place, settings: dict[str, Any]) -> list[float]:
+    """Train and evaluate a pipeline whose stages do not use all they have; return the gradient of that."""
     mesh = init_device_mesh("cpu", (place.ranks, 1), mesh_dim_names=("pp", "dp"))
     module = Net()
     torch_fully_shard(module, mesh=mesh["dp"])
@@ -409,11 +409,13 @@ def forgotten_parameter(place: Place, settings: dict[str, Any]) -> str:
     with manager(settings) as m:
         ftkit.replicate(m, [module])
         steps = ftkit.Optimizer(m, torch.optim.SGD(module.parameters()))
-        steps.zero_grad()
         schedule.step(batch(0), target=torch.zeros(6))
-        with pytest.raises(FtkitError) as said:
-            steps.step()
-    return str(said.value)
+        steps.step()
+        assert steps.committed
+        gradient, sent = whole(module.unused.grad).tolist(), count_buckets(m)
+        schedule.eval(batch(0), target=torch.zeros(6))
+        assert not sent
+    return gradient
 
 
 def refusal(
@@ -455,7 +457,7 @@ def shard_in_one_call(place: Place, settings: dict[str, Any]) -> Any:
         loss(model, batch(place.number)).backward()
         steps.step()
         assert steps.committed
-        return [len(group.trained) for group in shard_groups(model)], m.is_checkpoint_group()
+        return [len(group.parameters) for group in shard_groups(model)], m.is_checkpoint_group()
 
 
 def read(place: Place, settings: dict[str, Any], split: bool) -> list[int]:

@@ -23,6 +23,7 @@ import torch.distributed as dist
 
 import ftkit
 from ftkit.etcd.ports import free_ports
+from ftkit.lab.bench.trainer import place as take_device
 
 ANSWER_S = 40.0
 
@@ -39,12 +40,14 @@ class Place:
     """Counts all ranks of all groups."""
 
 
-def live(place: Place, store: str, pipe: Connection) -> None:
+def live(place: Place, store: str, pipe: Connection, device: str, total: int) -> None:
     """Do what the test says, until it has nothing more to say."""
     torch.set_num_threads(1)
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
-    dist.init_process_group("gloo", init_method=f"file://{store}", rank=place.rank, world_size=place.ranks)
+    take_device(device, place.number, total)
+    backend = "gloo" if device == "cpu" else "cpu:gloo,cuda:nccl"
+    dist.init_process_group(backend, init_method=f"file://{store}", rank=place.rank, world_size=place.ranks)
     while True:
         try:
             case, settings, arguments = pipe.recv()
@@ -62,10 +65,13 @@ def live(place: Place, store: str, pipe: Connection) -> None:
 class World:
     """Groups of ranks, and what they answer."""
 
-    def __init__(self, folder: Path, etcd: str, *, groups: int = 0, ranks: int | Sequence[int]) -> None:
+    def __init__(
+        self, folder: Path, etcd: str, *, groups: int = 0, ranks: int | Sequence[int], device: str = "cpu"
+    ) -> None:
         """`ranks` is how many each group has, or a number for each."""
         self._folder = folder
         self._etcd = etcd
+        self._device = device
         sizes = [ranks] * groups if isinstance(ranks, int) else ranks
         members = [(group, rank, size) for group, size in enumerate(sizes) for rank in range(size)]
         self.places = [Place(g, r, len(sizes), size, number) for number, (g, r, size) in enumerate(members)]
@@ -74,12 +80,14 @@ class World:
 
     def _start(self) -> None:
         context = mp.get_context("forkserver")
-        context.set_forkserver_preload(["tests.algorithms.hsdp_world", "ftkit.algorithms.hsdp"])
+        context.set_forkserver_preload(
+            ["tests.algorithms.hsdp_world", "tests.algorithms.hsdp_cases", "torch._dynamo"]
+        )
         ends = [context.Pipe() for _ in self.places]
         self._pipes = [ours for ours, _ in ends]
         store = self._folder / uuid.uuid4().hex
         for place, (_, theirs) in zip(self.places, ends, strict=True):
-            arguments = (place, f"{store}.{place.group}", theirs)
+            arguments = (place, f"{store}.{place.group}", theirs, self._device, len(self.places))
             self.processes.append(context.Process(target=live, args=arguments, daemon=True))
             self.processes[-1].start()
         for _, theirs in ends:

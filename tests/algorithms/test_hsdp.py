@@ -138,9 +138,9 @@ def test_one_call_shards_the_blocks_one_by_one_and_averages(world: World) -> Non
     assert [writes for _, writes in found] in ([True, True, False, False], [False, False, True, True])
 
 
-def test_a_parameter_that_a_pipeline_forgets_is_named(world: World) -> None:
-    """Autograd does not say there that a pass is over, so it would never be averaged."""
-    assert all("no gradient of unused" in said for said in world.run(cases.forgotten_parameter))
+def test_a_parameter_that_a_pipeline_does_not_use_counts_as_zeros(world: World) -> None:
+    """Its gradient never comes, and the others must not wait for it."""
+    assert world.run(cases.forgotten_parameter) == [[0.0] * 3] * 4
 
 
 @pytest.mark.slow

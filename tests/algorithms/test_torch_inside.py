@@ -57,10 +57,7 @@ def test_fsdp_calls_the_hooks_of_what_is_unfrozen_later(alone: None) -> None:
     model[0].requires_grad_(False)
     fully_shard(model)
     model(torch.ones(1, 4)).sum().backward()
-    (group,) = shard_groups(model)
-    assert len(group.trained) == 2
     model.requires_grad_(True)
-    assert len(group.trained) == 4
     seen = []
     model[0].weight.register_post_accumulate_grad_hook(seen.append)
     model(torch.ones(1, 4)).sum().backward()
@@ -73,8 +70,8 @@ def test_the_switches_of_fsdp_are_seen(alone: None) -> None:
     fully_shard(model[0])
     fully_shard(model)
     groups = shard_groups(model)
-    assert [len(group.trained) for group in groups] == [2, 2]
-    assert set().union(*(group.trained for group in groups)) == set(model.parameters())
+    assert [len(group.parameters) for group in groups] == [2, 2]
+    assert set().union(*(group.parameters for group in groups)) == set(model.parameters())
     for switch in (model.set_requires_all_reduce, model.set_requires_gradient_sync):
         for on in (False, True):
             switch(on)
