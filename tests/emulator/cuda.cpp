@@ -1,0 +1,170 @@
+// As much of CUDA's runtime as torch calls. A device's memory is the host's; kernels.py computes in it.
+#include <cstdlib>
+#include <cstring>
+#include <map>
+#include <utility>
+#include <vector>
+
+#include "stream.h"
+
+thread_local int current_device = 0;
+
+namespace {
+
+enum { SUCCESS = 0, INVALID_DEVICE = 101, NO_KERNEL = 209, NOT_READY = 600 };
+enum { PAGEABLE, PINNED, DEVICE };
+constexpr size_t MEMORY = size_t(16) << 30;
+
+struct Block { size_t size; int kind, device; };
+struct Event { Done done; };
+struct PointerAttributes { int kind, device; const void *on_device, *on_host; };
+struct Properties { char name[288]; size_t memory; char unused[64]; int major, minor; };
+
+// Never freed: torch still calls while the process ends.
+auto& lock = *new std::recursive_mutex;
+auto& blocks = *new std::map<const char*, Block, std::greater<>>;
+auto& streams = *new std::map<int, std::vector<Stream*>>;
+thread_local int last_error = SUCCESS;
+
+int num_devices() {
+  const char* told = getenv("EMULATED_GPUS");
+  return told ? atoi(told) : 1;
+}
+
+std::vector<Stream*>& own_streams() {
+  auto& own = streams[current_device];
+  if (own.empty()) own.push_back(new Stream);
+  return own;
+}
+
+int allocate(void** pointer, size_t size, int kind) {
+  std::lock_guard held(lock);
+  *pointer = aligned_alloc(512, (size + 511) / 512 * 512);
+  blocks[static_cast<char*>(*pointer)] = {size, kind, current_device};
+  return SUCCESS;
+}
+
+Block block_of(const void* pointer) {
+  std::lock_guard held(lock);
+  auto found = blocks.lower_bound(static_cast<const char*>(pointer));
+  return found != blocks.end() && pointer < found->first + found->second.size ? found->second : Block{};
+}
+
+Done recorded(Event* event) {
+  std::lock_guard held(lock);
+  return event->done;
+}
+
+template <class T, class V>
+int answer(T* place, V value) {
+  if (place) *place = value;
+  return SUCCESS;
+}
+
+}  // namespace
+
+Stream& stream_of(Stream* handle) {
+  std::lock_guard held(lock);
+  return handle ? *handle : *own_streams()[0];
+}
+
+extern "C" {
+
+// -- devices
+
+int cudaGetDeviceCount(int* num) { return answer(num, num_devices()); }
+int cudaGetDevice(int* device) { return answer(device, current_device); }
+int cudaSetDevice(int device) { return device < num_devices() ? answer(&current_device, device) : INVALID_DEVICE; }
+int cudaDriverGetVersion(int* version) { return answer(version, 13020); }
+int cudaGetDeviceProperties(Properties* all, int) { return answer(all, Properties{"emulated GPU", MEMORY, {}, 8, 0}); }
+int cudaDeviceGetAttribute(int* value, int, int) { return answer(value, 0); }
+int cudaDeviceCanAccessPeer(int* can, int, int) { return answer(can, 0); }
+int cudaDeviceGetPCIBusId(char* text, int size, int device) { return snprintf(text, size, "0:%d:0.0", device) < 0; }
+int cudaMemGetInfo(size_t* free, size_t* all) { return answer(free, *all = MEMORY); }
+int cuDevicePrimaryCtxGetState(int, unsigned*, int* active) { return answer(active, 1); }
+int cuCtxGetCurrent(void** context) { return answer(context, &lock); }
+
+int cudaDeviceSynchronize() {
+  std::unique_lock held(lock);
+  auto own = own_streams();
+  held.unlock();
+  for (Stream* stream : own) stream->synchronize();
+  return SUCCESS;
+}
+
+// -- kernels: one that kernels.py has not replaced is an error, not a wrong number
+
+int cudaLaunchKernel() { return last_error = NO_KERNEL; }
+int __cudaLaunchKernel() { return last_error = NO_KERNEL; }
+int cudaPeekAtLastError() { return last_error; }
+int cudaGetLastError() { return std::exchange(last_error, SUCCESS); }
+
+// -- memory
+
+int cudaMalloc(void** pointer, size_t size) { return allocate(pointer, size, DEVICE); }
+int cudaHostAlloc(void** pointer, size_t size, unsigned) { return allocate(pointer, size, PINNED); }
+
+int cudaFree(char* pointer) {
+  if (pointer) cudaDeviceSynchronize();
+  std::lock_guard held(lock);
+  blocks.erase(pointer);
+  free(pointer);
+  return SUCCESS;
+}
+
+int cudaFreeHost(char* pointer) { return cudaFree(pointer); }
+
+int cudaPointerGetAttributes(PointerAttributes* all, const void* pointer) {
+  Block block = block_of(pointer);
+  return answer(all, PointerAttributes{block.kind, block.device, pointer, pointer});
+}
+
+int cudaMemcpyAsync(void* to, const void* from, size_t size, int, Stream* stream) {
+  Done done = stream_of(stream).add([=] { memmove(to, from, size); });
+  if (block_of(to).kind == PAGEABLE || block_of(from).kind == PAGEABLE) done.wait();
+  return SUCCESS;
+}
+
+int cudaMemsetAsync(void* to, int byte, size_t size, Stream* stream) {
+  stream_of(stream).add([=] { memset(to, byte, size); });
+  return SUCCESS;
+}
+
+// -- streams and events
+
+int cudaStreamCreateWithPriority(Stream** stream, unsigned, int) {
+  std::lock_guard held(lock);
+  return answer(stream, own_streams().emplace_back(new Stream));
+}
+
+int cudaDeviceGetStreamPriorityRange(int* least, int* most) { return answer(least, 0), answer(most, -1); }
+int cudaStreamGetPriority(Stream*, int* priority) { return answer(priority, 0); }
+int cudaStreamIsCapturing(Stream*, int* status) { return answer(status, 0); }
+int cudaStreamGetCaptureInfo(Stream*, int* status) { return answer(status, 0); }
+int cudaThreadExchangeStreamCaptureMode(int*) { return SUCCESS; }
+int cudaStreamQuery(Stream* stream) { return is_done(stream_of(stream).last()) ? SUCCESS : NOT_READY; }
+int cudaStreamSynchronize(Stream* stream) { return stream_of(stream).synchronize(), SUCCESS; }
+
+int cudaStreamWaitEvent(Stream* stream, Event* event, unsigned) {
+  if (Done done = recorded(event); !is_done(done)) stream_of(stream).add([=] { done.wait(); });
+  return SUCCESS;
+}
+
+int cudaEventCreateWithFlags(Event** event, unsigned) { return answer(event, new Event); }
+int cudaEventDestroy(Event* event) { return delete event, SUCCESS; }
+int cudaEventElapsedTime(float* ms, Event*, Event*) { return answer(ms, 1); }
+int cudaEventQuery(Event* event) { return is_done(recorded(event)) ? SUCCESS : NOT_READY; }
+
+int cudaEventRecord(Event* event, Stream* stream) {
+  std::lock_guard held(lock);
+  return answer(&event->done, stream_of(stream).last());
+}
+
+int cudaEventRecordWithFlags(Event* event, Stream* stream, unsigned) { return cudaEventRecord(event, stream); }
+
+int cudaEventSynchronize(Event* event) {
+  if (Done done = recorded(event); done.valid()) done.wait();
+  return SUCCESS;
+}
+
+}

@@ -1,0 +1,84 @@
+"""Put torch's kernels for the CPU in place of those for CUDA; torch calls `install` when it is imported.
+
+A kernel waits for what its stream was given before, and for no other stream. Unlike on a GPU the CPU waits
+with it.
+"""
+
+from __future__ import annotations
+
+import warnings
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves, tree_map
+
+NO_KERNELS = {
+    "_efficientzerotensor", "_local_scalar_dense", "_reshape_alias", "as_strided", "empty", "empty_strided",
+    "is_set_to", "record_stream", "resize_", "set_", "unfold", "view", "view_as_complex", "view_as_real",
+}  # fmt: skip
+"""These only handle memory, and stay as they are."""
+
+CPU = torch.device("cpu")
+_library = torch.library.Library("aten", "IMPL")
+
+
+def on_host(value: Any) -> Any:
+    """Return an argument for the CPU's kernel: a tensor over the same memory."""
+    if isinstance(value, torch.device):
+        return CPU
+    if not (isinstance(value, torch.Tensor) and value.is_cuda):
+        return value
+    if not value.numel():
+        return torch.empty(value.shape, dtype=value.dtype, device=CPU)
+    memory = value.untyped_storage()
+    same = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), CPU, memory.nbytes())
+    empty = torch.empty(0, dtype=value.dtype, device=CPU)
+    return empty.set_(same, value.storage_offset(), value.shape, value.stride())
+
+
+def device_of(name: str, leaves: list[Any]) -> torch.device:
+    """Return where an operator runs; as CUDA's do, it refuses tensors of several devices."""
+    tensors = [x for x in leaves if isinstance(x, torch.Tensor) and (x.is_cuda or x.dim())]
+    devices = [x.device for x in tensors] or [x for x in leaves if isinstance(x, torch.device)]
+    if len(set(devices)) > 1 and not any(word in name for word in ("copy_", "index")):
+        raise RuntimeError(f"Expected all tensors to be on the same device, but {name} found {set(devices)}")
+    return next(device for device in devices if device.type == "cuda")
+
+
+def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Do what an operator does on a GPU."""
+    packet, _, overload = name.partition(".")
+    leaves = tree_leaves((args, kwargs))
+    device = device_of(name, leaves)
+    torch.cuda.current_stream(device).synchronize()
+    with torch._C.DisableTorchFunction():
+        host_args, host_kwargs = tree_map(on_host, (args, kwargs))
+        result = getattr(getattr(torch.ops.aten, packet), overload or "default")(*host_args, **host_kwargs)
+        given = dict(zip(map(id, tree_leaves((host_args, host_kwargs))), leaves, strict=True))
+
+        def on_device(value: Any) -> Any:
+            if not isinstance(value, torch.Tensor):
+                return value
+            out = given.get(id(value))
+            if out is not None and out.shape == value.shape:
+                return out
+            out = torch.empty_like(value, device=device) if out is None else out.resize_(value.shape)
+            on_host(out).copy_(value)
+            return out
+
+        return tree_map(on_device, result)
+
+
+def install() -> None:
+    """Replace the kernel of each operator that has one for CUDA."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # that kernels are replaced
+        for whole in {*torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"), "aten::copy_"}:
+            space, _, name = whole.partition("::")
+            if space == "aten" and name.partition(".")[0] not in NO_KERNELS:
+                choice = name == "_fused_sdp_choice"  # attention is made of plain operators then
+                _library.impl(name, (lambda *_, **__: 0) if choice else partial(run, name), "CUDA")
+    for fused in ("flash", "mem_efficient", "cudnn"):
+        getattr(torch.backends.cuda, f"enable_{fused}_sdp")(False)
+    torch.backends.cudnn.enabled = False

@@ -1,0 +1,53 @@
+"""Run a command as if this machine had GPUs: python tests/emulator/run.py [--gpus 4] ftkit bench gpu
+
+It needs a build of torch for CUDA 13, and g++. torch's own code runs as it is: its allocator, its streams,
+autograd's threads, FSDP2, and its classes for NCCL. Only what lies below is replaced: CUDA's runtime
+(cuda.cpp), NCCL (nccl.cpp) and the kernels (kernels.py). That finds wrong calls, tensors on the wrong device,
+results that are read too early, and waits that never end. It says nothing of speed, of drivers, or of NCCL.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+BUILD = HERE.parents[1] / "build" / "emulator"
+
+
+def build() -> Path:
+    """Compile the library unless it is up to date, and lay the kernels beside it as a plugin of torch's."""
+    library, plugin = BUILD / "libcuda.so.1", BUILD / "emulated_kernels-0.dist-info"
+    if library.exists() and all(p.stat().st_mtime < library.stat().st_mtime for p in HERE.glob("*.*")):
+        return library
+    plugin.mkdir(parents=True, exist_ok=True)
+    (plugin / "METADATA").write_text("Name: emulated_kernels\nVersion: 0\n")
+    (plugin / "entry_points.txt").write_text("[torch.backends]\nemulator = emulated_kernels:install\n")
+    shutil.copy(HERE / "kernels.py", BUILD / "emulated_kernels.py")
+    flags = ["-std=c++20", "-O2", "-shared", "-fPIC", f"-Wl,-soname,{library.name}"]
+    subprocess.run(["g++", *flags, *HERE.glob("*.cpp"), "-o", library], check=True)
+    return library
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--gpus", type=int, default=1, help="how many there seem to be (default: 1)")
+    parser.add_argument("command", nargs=argparse.PARSER)
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="nccl-") as network:
+        env = {
+            "LD_PRELOAD": str(build()),
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(BUILD), os.environ.get("PYTHONPATH")])),
+            "EMULATED_GPUS": str(args.gpus),
+            "EMULATED_NETWORK": network,
+        }
+        return subprocess.run(args.command, env=os.environ | env).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,58 @@
+// A CUDA stream: a thread that does what it is given, one after the other, while the caller goes on.
+#pragma once
+
+#include <chrono>
+#include <condition_variable>
+#include <deque>
+#include <functional>
+#include <future>
+#include <mutex>
+#include <thread>
+
+using Done = std::shared_future<void>;
+
+inline bool is_done(const Done& done) {
+  return !done.valid() || done.wait_for(std::chrono::seconds(0)) == std::future_status::ready;
+}
+
+class Stream {
+ public:
+  Done add(std::function<void()> work) {
+    std::lock_guard held(lock_);
+    if (!last_.valid()) std::thread([this] { run(); }).detach();  // torch makes many that it never uses
+    last_ = queue_.emplace_back(std::move(work)).get_future();
+    added_.notify_one();
+    return last_;
+  }
+
+  Done last() {
+    std::lock_guard held(lock_);
+    return last_;
+  }
+
+  void synchronize() {
+    if (Done done = last(); done.valid()) done.wait();
+  }
+
+ private:
+  void run() {
+    for (;;) {
+      std::unique_lock held(lock_);
+      added_.wait(held, [this] { return !queue_.empty(); });
+      auto work = std::move(queue_.front());
+      queue_.pop_front();
+      held.unlock();
+      work();
+    }
+  }
+
+  std::mutex lock_;
+  std::condition_variable added_;
+  std::deque<std::packaged_task<void()>> queue_;
+  Done last_;
+};
+
+// The stream for a handle; a null one means the default stream of this thread's device.
+Stream& stream_of(Stream* handle);
+
+extern thread_local int current_device;
