@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -104,7 +105,8 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
         for parameter, i in zip(order, ids, strict=False)  # torch says it if there are others
         if i in state_dict["state"]
     }
-    optimizer.load_state_dict({**state_dict, "state": states})
+    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():  # torch 2.16 warns without
+        optimizer.load_state_dict({**state_dict, "state": states})
     for parameter, i in zip(order, ids, strict=True):
         given = states.get(i, {})
         loaded = optimizer.state.get(parameter, {})

@@ -5,7 +5,7 @@ known only to who waits with a timeout, and that is what a vote does. A thread p
 communicator when a collective fails or takes too long: torch's own watchdog would end the process. So does
 this module only when the abort itself hangs.
 
-Tested with a stand-in for torch's NCCL, not yet on a GPU.
+Tested with torch's classes on an emulated device (`tests/emulator`), not yet on a GPU.
 """
 
 from __future__ import annotations
@@ -174,7 +174,9 @@ class ProcessGroupNCCL(ProcessGroup):
             raise ConfigError("this build of torch has no NCCL; use ProcessGroupGloo: `Manager(pg=...)`")
         if not torch.cuda.is_available():
             raise ConfigError("NCCL needs a CUDA device, and there is none; use ProcessGroupGloo")
-        self._device = torch.device("cuda", torch.cuda.current_device()) if device is None else device
+        self._device = torch.device("cuda" if device is None else device)
+        if self._device == torch.device("cuda"):
+            self._device = torch.device("cuda", torch.cuda.current_device())
         self._last: _NcclSession | None = None
         torch_nccl.limit_waits(self.timeout_s)
 
@@ -187,16 +189,18 @@ class ProcessGroupNCCL(ProcessGroup):
         else:
             attempt.meet()
             store = self._share_store(attempt)
-        abort = _Abort(torch_nccl.make_backend(store, attempt.rank, attempt.size))
-        attempt.cut_parts = abort.begin
+        backend = torch_nccl.make_backend(store, attempt.rank, attempt.size, self._device, attempt.left_s())
+        abort = _Abort(backend)
         try:
+            # This forms the communicator, which no abort interrupts. If a member dies meanwhile, this thread
+            # stays behind until torch gives up, and the next epoch is formed beside it.
+            first = backend.allreduce([torch.zeros(1, device=self._device)], dist.AllreduceOptions())
+            torch_nccl.formed(backend)
+            attempt.cut_parts = abort.begin
+            session = _NcclSession(abort, store, attempt, self.timeout_s)
+            session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
             if attempt.given_up is not None:
                 raise GroupError(attempt.given_up)
-            session = _NcclSession(abort, store, attempt, self.timeout_s)
-            # The first collective forms the communicator, which takes its time.
-            one = [torch.zeros(1, device=self._device)]
-            first = session.launch(lambda nccl: nccl.allreduce(one, dist.AllreduceOptions()), tracked=True)
-            first.wait(timedelta(seconds=attempt.left_s()))
         except BaseException:
             abort.begin()
             raise
@@ -238,7 +242,7 @@ class ProcessGroupNCCL(ProcessGroup):
             wait_for_workers=False,
             timeout=timeout,
             master_listen_fd=listener.detach(),
-            use_libuv=False,  # torch 2.7's takes no listener
+            **torch_nccl.STORE_TAKES_LISTENER,
         )
         link.set("nccl", join_address(link.local_host, port).encode())
         return store

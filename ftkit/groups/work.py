@@ -21,7 +21,7 @@ from torch.distributed import Work
 
 from ftkit.errors import GroupError
 from ftkit.groups.threads import TorchThread
-from ftkit.groups.torch_nccl import last_word
+from ftkit.groups.torch_nccl import last_word, order_stream
 
 _SLICE_S = 0.02
 _SLICE = timedelta(seconds=_SLICE_S)
@@ -165,6 +165,8 @@ class PeerWork(Work):
 class StreamOwner(Protocol):
     """What a StreamWork needs to know of the session in which it was launched."""
 
+    backend: Any
+
     @property
     def is_aborting(self) -> bool:
         """Whether an abort is under way; until it is over torch answers no question, and holds the GIL."""
@@ -194,6 +196,7 @@ class StreamWork(Work):
         super().__init__()
         self._inner = inner
         self._owner = owner
+        self._backend = owner.backend  # torch's work points to it, but does not keep it alive
         self._is_well = False
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -202,14 +205,13 @@ class StreamWork(Work):
         Raises GroupError or Aborted when it has failed, and GroupError when the time is over.
         """
         if timeout is None and self.in_stream_order:
-            self._check()
+            self.synchronize()
         else:
             until = inf if timeout is None else monotonic() + timeout.total_seconds()
             while not self.has_ended():
                 if monotonic() > until:
                     raise GroupError("the collective did not end within the time that wait() was given")
                 sleep(_POLL_S)
-        self._inner.synchronize()
         return True
 
     def has_ended(self) -> bool:
@@ -247,7 +249,12 @@ class StreamWork(Work):
 
     def synchronize(self) -> None:
         """Make the current stream wait for the collective."""
-        self._inner.synchronize()
+        self._check()
+        if not self._is_well:
+            try:
+                order_stream(self._inner)
+            except RuntimeError as error:
+                raise self._owner.failed(str(error)) from error
 
 
 def in_stream_order(work: Work) -> bool:

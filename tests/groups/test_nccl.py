@@ -1,4 +1,4 @@
-"""NCCL groups: on a CUDA device where there is one, and everywhere on a stand-in with torch's timing."""
+"""NCCL groups: on a stand-in with torch's timing; `test_nccl_on_gpu.py` has the real classes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -27,21 +28,6 @@ HAS_NCCL = dist.is_nccl_available() and torch.cuda.is_available()
 def test_without_a_device_the_error_says_what_to_use() -> None:
     with pytest.raises(ConfigError, match="use ProcessGroupGloo"):
         ProcessGroupNCCL(timeout_s=5)
-
-
-@pytest.mark.gpu
-@pytest.mark.skipif(not HAS_NCCL, reason="needs a CUDA device and NCCL")
-def test_a_communicator_is_made_and_aborted_for_each_epoch() -> None:
-    with ProcessGroupNCCL(timeout_s=30) as group:
-        for epoch in range(3):
-            group.configure("127.0.0.1:1", f"epoch/{epoch}", 0, 1, timeout_s=60)
-            tensor = torch.ones(1000, device="cuda")
-            group.allreduce(tensor).wait()
-            torch.cuda.synchronize()
-            assert float(tensor.sum()) == 1000
-            group.abort("the epoch is over")
-            with pytest.raises(Aborted):
-                group.allreduce(tensor).wait()
 
 
 class Pair:
@@ -191,6 +177,33 @@ def test_an_abort_ends_a_rendezvous_whose_peer_does_not_launch(pair: Pair) -> No
     for thread in threads:
         thread.join(20)
     assert len(over) == 2, "long before the 30 s that the rendezvous could have taken"
+
+
+def test_a_communicator_that_does_not_form_is_left_behind(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """To abort it would hang until torch gives up, and an abort that hangs ends the process."""
+    forming, gives_up, aborted = threading.Event(), threading.Event(), threading.Event()
+
+    class Forming(nccl_stand_in.ProcessGroupNCCL):
+        def allreduce(self, *_: object) -> None:
+            forming.set()
+            gives_up.wait(20)
+            raise dist.DistBackendError("NCCL timeout")
+
+        def abort(self) -> None:
+            aborted.set()
+
+    with monkeypatch.context() as patch, ThreadPoolExecutor() as pool:
+        patch.setattr(dist, "ProcessGroupNCCL", Forming)
+        attempt = pool.submit(pair.groups[0].configure, pair._store.address, "never", 0, 1, timeout_s=20)
+        assert forming.wait(15)
+        pair.groups[0].abort("a peer is gone")
+        assert isinstance(attempt.exception(15), Aborted)
+    pair.meet()
+    assert not aborted.wait(0.7)
+    gives_up.set()
+    assert aborted.wait(15)
 
 
 _HANGING = """

@@ -12,13 +12,25 @@ from ftkit.groups import torch_nccl
 HEADERS = Path(torch.__file__).parent / "include" / "torch" / "csrc" / "distributed" / "c10d"
 
 
+def read(name: str) -> str:
+    """Return torch's own declarations, which every build brings along, as one line."""
+    if not HEADERS.exists():
+        pytest.skip("this build of torch brings no headers along")
+    return " ".join((HEADERS / name).read_text().replace("//", " ").split())
+
+
 @pytest.fixture
 def header() -> str:
-    """torch's own declarations, which every build brings along, as one line."""
-    path = HEADERS / "ProcessGroupNCCL.hpp"
-    if not path.exists():
-        pytest.skip("this build of torch brings no headers along")
-    return " ".join(path.read_text().replace("//", " ").split())
+    if torch.__version__ >= "2.15":
+        pytest.skip("the older class is not used with this release")
+    return read("ProcessGroupNCCL.hpp")
+
+
+@pytest.mark.skipif(torch.__version__ < "2.15", reason="the newer class is not used with this release")
+def test_the_newer_class_forms_late_and_ends_no_process_unless_it_is_told_to() -> None:
+    declared = read("nccl2/ProcessGroupNCCL.hpp")
+    for words in ("lazy_init", "void setTimeout(", torch_nccl.ON_ERROR, "NEVER terminates the process"):
+        assert words in declared
 
 
 def test_a_wait_stops_the_cpu_only_with_a_timeout(header: str) -> None:

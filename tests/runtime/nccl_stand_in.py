@@ -186,6 +186,7 @@ def a_gpu() -> Iterator[None]:
 def install(put: Callable[[Any, str, Any], None] = setattr) -> None:
     """Put it into torch's place."""
     put(dist, "ProcessGroupNCCL", ProcessGroupNCCL)
+    put(dist, "ProcessGroupNCCL2", None)
     put(dist, "is_nccl_available", lambda: True)
     put(torch.cuda, "set_device", lambda _: None)
     put(torch.cuda, "current_device", lambda: 0)

@@ -1,0 +1,133 @@
+"""torch's own classes for NCCL under the faults that they handle worst."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from threading import Timer
+from typing import Any
+
+import pytest
+import torch
+
+from ftkit.errors import Aborted, GroupError
+from ftkit.groups import nccl
+from ftkit.groups.store import RendezvousStore
+from tests.algorithms.hsdp_world import Place, World
+from tests.conftest import wait_until
+
+pytestmark = [pytest.mark.gpu, pytest.mark.slow]
+emulated = pytest.mark.skipif("EMULATED_NETWORK" not in os.environ, reason="needs tests/emulator")
+
+LONG = timedelta(seconds=15)
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Iterator[Any]:
+    world, store = World(tmp_path, "", groups=3, ranks=1, device="cuda"), RendezvousStore()
+    yield lambda case: world.run(in_a_group, case, store.address, tmp_path)
+    world.close()
+    store.close()
+
+
+class Member:
+    def __init__(self, rank: int, store: str, folder: Path) -> None:
+        self.rank, self._store, self._folder, self._epoch = rank, store, folder, 0
+        self.group = nccl.ProcessGroupNCCL(timeout_s=30, device="cuda")
+
+    def meet(self, size: int) -> None:
+        self._epoch += 1
+        self.group.configure(self._store, f"epoch/{self._epoch}", self.rank, size, timeout_s=30)
+
+    def count(self) -> float:
+        one = torch.ones(2**16, device="cuda")
+        self.group.allreduce(one).wait(LONG)
+        return one[0].item()
+
+    def wait_for_all(self, where: str, size: int) -> None:
+        (self._folder / f"{where}.{self.rank}").touch()
+        wait_until(lambda: len([*self._folder.glob(f"{where}.*")]) == size)
+
+
+def in_a_group(place: Place, _: object, case: Any, store: str, folder: Path) -> Any:
+    """Run a case; then the first two must be able to go on."""
+    member = Member(place.group, store, folder)
+    with member.group:
+        member.meet(3)
+        assert member.count() == 3
+        member.wait_for_all("begun", 3)
+        case(member)
+        if member.rank < 2:
+            member.meet(2)
+            assert member.count() == 2
+            member.wait_for_all("ended", 2)
+    return True
+
+
+def order(fault: str) -> None:
+    Path(os.environ["EMULATED_NETWORK"], f"{fault}.{os.getpid()}").touch()
+
+
+def one_stays_away(member: Member) -> None:
+    if member.rank == 2:
+        return member.wait_for_all("waited", 3)
+    work = member.group.allreduce(torch.ones(2**16, device="cuda"))
+    assert work.wait(), "only the stream waits"
+    with pytest.raises(GroupError, match="within the time"):
+        work.wait(timedelta(seconds=0.1))
+    assert member.group.errored() is None
+    member.wait_for_all("waited", 3)
+    member.group.abort("a peer is gone")
+    torch.cuda.synchronize()
+    with pytest.raises(Aborted):
+        work.wait(LONG)
+    return None
+
+
+def test_an_abort_frees_the_device_of_a_collective_that_waits(run: Any) -> None:
+    assert all(run(one_stays_away))
+
+
+def many_steps(member: Member) -> None:
+    before = torch.cuda.memory_allocated()
+    for step in range(50):
+        if step % 10 == 0:
+            member.meet(3)
+        member.count()
+    wait_until(lambda: torch.cuda.memory_allocated() - before < 2**20)
+
+
+def test_steps_and_epochs_keep_no_memory(run: Any) -> None:
+    assert all(run(many_steps))
+
+
+def one_dies_while_forming(member: Member) -> None:
+    nccl._HANGS_S = 1.0
+    if member.rank == 2:
+        order("die-while-forming")
+    Timer(1.0, member.group.abort).start()
+    with suppress(Aborted):
+        member.meet(3)
+    time.sleep(2 * nccl._HANGS_S)
+
+
+@emulated
+def test_a_death_while_the_communicator_forms_neither_ends_nor_holds_up_the_others(run: Any) -> None:
+    assert run(one_dies_while_forming) == [True, True, None]
+
+
+def the_network_breaks(member: Member) -> None:
+    if member.rank == 0:
+        work = member.group.allreduce(torch.ones(3, device="cuda"))
+        order("break")
+        with pytest.raises(GroupError, match="failed"):
+            work.wait(LONG)
+
+
+@emulated
+def test_an_error_of_the_network_fails_the_group_but_not_the_process(run: Any) -> None:
+    assert all(run(the_network_breaks))
