@@ -278,7 +278,7 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         """Shard a module, unless the script has, and average its gradients from now on."""
         if not is_sharded(module):
             before = dict(module.named_parameters())
-            shard(module)
+            shard(module, mesh=self._mesh)
             for name, part in module.named_parameters():
                 self._parts[id(before[name])] = weakref.ref(before[name]), part
             for optimizer in self._optimizers:

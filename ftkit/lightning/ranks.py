@@ -30,9 +30,12 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
 
     def setup_environment(self) -> None:
         """Let the processes of this group find each other, then make the manager."""
-        if not dist.is_initialized():
-            on_gpu = self.parallel_devices and self.parallel_devices[0].type == "cuda"
-            dist.init_process_group("nccl" if on_gpu else "gloo")
+        on_gpu = self.root_device.type == "cuda"
+        if on_gpu:
+            torch.cuda.set_device(self.root_device)
+        if not dist.is_initialized():  # what is logged and decided is reduced on the host
+            backend = "cpu:gloo,cuda:nccl" if on_gpu else "gloo"
+            dist.init_process_group(backend, device_id=self.root_device if on_gpu else None)
         self._mesh: DeviceMesh | None = init_device_mesh(self.root_device.type, (dist.get_world_size(),))
         super().setup_environment()
 
@@ -40,7 +43,9 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
     def root_device(self) -> torch.device:
         """The device of this process."""
         devices: list[torch.device] = self.parallel_devices or [torch.device("cpu")]
-        return devices[dist.get_rank() % len(devices) if dist.is_initialized() else 0]
+        if devices == [torch.device("cuda", 0)]:  # `devices=1` means one for each process
+            devices = [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
+        return devices[dist.get_node_local_rank(0) % len(devices)]
 
     def barrier(self, name: str | None = None) -> None:
         """Wait for the other processes of this group: one of them writes what they read next."""

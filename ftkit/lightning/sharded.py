@@ -48,7 +48,7 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
             if own:
                 raise ConfigError(f"put {', '.join(own)} into a module of its own: only modules are sharded")
             for part in _parts(module):
-                shard(part)
+                shard(part, mesh=self._mesh)
         return model
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
