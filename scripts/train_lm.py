@@ -27,11 +27,14 @@ import torch
 import torch.distributed as dist
 from tiny_lm import LanguageModel, Windows, read_text
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import ftkit
 from ftkit.errors import ConfigError, Left
+
+BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
 
 
 def arguments(argv: list[str] | None = None) -> argparse.Namespace:
@@ -54,6 +57,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--seed", type=int, default=0, help="of weights and shuffling; the same on all replicas (default: 0)")
     add("--min-replicas", type=int, help="fewest replica groups that may commit [FTKIT_MIN_REPLICAS]")
     add("--shard", action="store_true", help="split the model over the ranks of its group (FSDP2)")
+    add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda: GPU LOCAL_RANK (default: cpu)")
     add("--threads", type=int, default=1, help="of torch; groups on one machine share its cores (default: 1)")
     add("--checkpoint", type=Path, metavar="DIR", help="save there, and resume from there")
     add("--checkpoint-every", type=int, default=200, metavar="N", help="steps (default: 200)")
@@ -104,7 +108,7 @@ def digest(optimizer: torch.optim.Optimizer, *, moments: bool = True, whole: boo
         for tensor in (parameter.detach(), *(state[key] for key in sorted(state))):
             if isinstance(tensor, DTensor):
                 tensor = tensor.full_tensor() if whole else tensor.to_local()
-            sha.update(tensor.flatten().view(torch.uint8).numpy())
+            sha.update(tensor.flatten().view(torch.uint8).cpu().numpy())
     return sha.hexdigest()
 
 
@@ -151,7 +155,7 @@ class Rounds:
     """
 
     def __init__(self, args: argparse.Namespace, model: nn.Module, held_out: torch.Tensor) -> None:
-        self.made = torch.zeros(1)
+        self.made = torch.zeros(1, device=args.device)
         model.register_buffer("made", self.made)
         self.args, self.model, self.held_out = args, model, held_out
         self.loss = self.shared = 0.0
@@ -209,11 +213,11 @@ def train_locally(
         manager = ends.enter_context(ftkit.Manager(min_replicas=args.min_replicas, etcd=which_etcd()))
         rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
         if ranks > 1:  # the ranks of this group only, as in any PyTorch script
-            dist.init_process_group("gloo")
+            dist.init_process_group(BACKENDS[args.device])
             ends.callback(dist.destroy_process_group)
         rounds = Rounds(args, model, held_out)
         for part in (*model.blocks, model) if args.shard else ():
-            fully_shard(part)  # torch's own
+            fully_shard(part, mesh=init_device_mesh(args.device, (ranks,)))  # torch's own
         optimizer, schedule = optimizer_of(args, model)
         journal = Journal(args.log_jsonl, manager, rank)
         journal.write("start", training=len(training), seed=args.seed, context=args.context, ranks=ranks)
@@ -238,7 +242,7 @@ def train_locally(
                 begun = time.monotonic()
                 rounds.made.add_(1.0)
                 optimizer.zero_grad()
-                loss = model(batch)
+                loss = model(batch.to(args.device))
                 (loss * loader.loss_scale).backward()
                 if not args.shard:
                     average_over_ranks(model, ranks)
@@ -257,12 +261,14 @@ def main(argv: list[str] | None = None) -> None:
     args = arguments(argv)
     torch.set_num_threads(args.threads)
     torch.manual_seed(args.seed)
+    if args.device == "cuda":
+        torch.cuda.set_device(dist.get_node_local_rank(0))
     pieces = Windows(read_text(args.text_bytes), args.context)
     held_out, training = torch.utils.data.random_split(
         pieces, [64, len(pieces) - 64], torch.Generator().manual_seed(0)
     )
-    held_out_batch = torch.stack([pieces[i] for i in held_out.indices])
-    model = LanguageModel(args.width, args.layers, args.context)
+    held_out_batch = torch.stack([pieces[i] for i in held_out.indices]).to(args.device)
+    model = LanguageModel(args.width, args.layers, args.context).to(args.device)
 
     if args.sync_every:
         train_locally(args, model, training, held_out_batch)
@@ -286,9 +292,9 @@ def main(argv: list[str] | None = None) -> None:
     if args.shard and "RANK" not in os.environ:
         raise ConfigError("--shard needs ranks that know each other (ftkit launch --nproc-per-group)")
     if ranks > 1 or args.shard:  # the ranks of this group only, as in any PyTorch script
-        dist.init_process_group("gloo")
+        dist.init_process_group(BACKENDS[args.device])
     if args.shard:  # ftkit: torch's fully_shard, and the average over the groups
-        ftkit.fully_shard(manager, model, units=model.blocks)
+        ftkit.fully_shard(manager, model, units=model.blocks, mesh=init_device_mesh(args.device, (ranks,)))
         replica = model
     else:
         replica = ftkit.DistributedDataParallel(manager, model)  # ftkit: averages gradients over the groups
@@ -303,7 +309,7 @@ def main(argv: list[str] | None = None) -> None:
 
     checkpoint = args.checkpoint and args.checkpoint / "latest.pt"
     if checkpoint and checkpoint.exists():
-        saved = torch.load(checkpoint, weights_only=True)
+        saved = torch.load(checkpoint, map_location="cpu", weights_only=True)
         load_state_dict(saved)
         schedule.load_state_dict(saved["schedule"])
         loader.load_state_dict(saved["data"])
@@ -326,7 +332,7 @@ def main(argv: list[str] | None = None) -> None:
     def train_step(batch: torch.Tensor) -> float:
         """One step of training, as it would be without ftkit."""
         steps.zero_grad()
-        loss = replica(batch)
+        loss = replica(batch.to(args.device))
         (loss * loader.loss_scale).backward()
         if args.shard:
             ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: one norm for all shards

@@ -49,6 +49,11 @@ A launch takes microseconds, but may wait for peers that have died.
 _HANGS_S = 60.0
 """How long an abort may take, before this process ends: torch can do nothing more on this device."""
 
+_REFUSED = (
+    "NCCL refuses these replicas (invalid usage), as it does two on one GPU. Give each its own: ftkit launch "
+    "--devices-per-group N. To share one, average over gloo: Manager(pg=ftkit.ProcessGroupGloo())"
+)
+
 
 class _Abort:
     """Ends a communicator, on a thread of its own: it may take seconds, and at worst never ends."""
@@ -201,8 +206,10 @@ class ProcessGroupNCCL(ProcessGroup):
             session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
             if attempt.given_up is not None:
                 raise GroupError(attempt.given_up)
-        except BaseException:
+        except BaseException as error:
             abort.begin()
+            if "invalid usage" in str(error):
+                raise GroupError(_REFUSED) from error
             raise
         self._last = session
         return session

@@ -2,12 +2,11 @@
 #include <cstdlib>
 #include <cstring>
 #include <map>
+#include <sstream>
 #include <utility>
 #include <vector>
 
 #include "stream.h"
-
-thread_local int current_device = 0;
 
 namespace {
 
@@ -18,18 +17,22 @@ constexpr size_t MEMORY = size_t(16) << 30;
 struct Block { size_t size; int kind, device; };
 struct Event { Done done; };
 struct PointerAttributes { int kind, device; const void *on_device, *on_host; };
-struct Properties { char name[288]; size_t memory; char unused[64]; int major, minor; };
+struct Properties { char name[256], uuid[32]; size_t memory; char unused[64]; int major, minor; };
 
 // Never freed: torch still calls while the process ends.
 auto& lock = *new std::recursive_mutex;
 auto& blocks = *new std::map<const char*, Block, std::greater<>>;
 auto& streams = *new std::map<int, std::vector<Stream*>>;
-thread_local int last_error = SUCCESS;
+thread_local int current_device = 0, last_error = SUCCESS;
 
-int num_devices() {
-  const char* told = getenv("EMULATED_GPUS");
-  return told ? atoi(told) : 1;
+std::vector<std::string> visible() {
+  std::istringstream told(getenv("CUDA_VISIBLE_DEVICES"));
+  std::vector<std::string> names;
+  for (std::string name; getline(told, name, ',');) names.push_back(name);
+  return names;
 }
+
+int num_devices() { return visible().size(); }
 
 std::vector<Stream*>& own_streams() {
   auto& own = streams[current_device];
@@ -68,6 +71,8 @@ Stream& stream_of(Stream* handle) {
   return handle ? *handle : *own_streams()[0];
 }
 
+std::string device_name() { return visible()[current_device]; }
+
 extern "C" {
 
 // -- devices
@@ -76,13 +81,17 @@ int cudaGetDeviceCount(int* num) { return answer(num, num_devices()); }
 int cudaGetDevice(int* device) { return answer(device, current_device); }
 int cudaSetDevice(int device) { return device < num_devices() ? answer(&current_device, device) : INVALID_DEVICE; }
 int cudaDriverGetVersion(int* version) { return answer(version, 13020); }
-int cudaGetDeviceProperties(Properties* all, int) { return answer(all, Properties{"emulated GPU", MEMORY, {}, 8, 0}); }
 int cudaDeviceGetAttribute(int* value, int, int) { return answer(value, 0); }
 int cudaDeviceCanAccessPeer(int* can, int, int) { return answer(can, 0); }
 int cudaDeviceGetPCIBusId(char* text, int size, int device) { return snprintf(text, size, "0:%d:0.0", device) < 0; }
 int cudaMemGetInfo(size_t* free, size_t* all) { return answer(free, *all = MEMORY); }
 int cuDevicePrimaryCtxGetState(int, unsigned*, int* active) { return answer(active, 1); }
 int cuCtxGetCurrent(void** context) { return answer(context, &lock); }
+
+int cudaGetDeviceProperties(Properties* all, int device) {
+  *all = {"emulated GPU", {}, MEMORY, {}, 8, 0};
+  return visible()[device].copy(all->uuid, 16), SUCCESS;
+}
 
 int cudaDeviceSynchronize() {
   std::unique_lock held(lock);

@@ -46,15 +46,22 @@ def device_of(name: str, leaves: list[Any]) -> torch.device:
     return next(device for device in devices if device.type == "cuda")
 
 
+def operator(name: str, args: tuple[Any, ...]) -> Any:
+    """Return what to call: a number that stood in for a tensor arrives here as a number again."""
+    first, _, overload = name.partition(".")
+    packet = getattr(torch.ops.aten, first)
+    has_number = overload == "Tensor" and isinstance(args[-1], int | float)
+    return packet if has_number else getattr(packet, overload or "default")
+
+
 def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Do what an operator does on a GPU."""
-    packet, _, overload = name.partition(".")
     leaves = tree_leaves((args, kwargs))
     device = device_of(name, leaves)
     torch.cuda.current_stream(device).synchronize()
     with torch._C.DisableTorchFunction():
         host_args, host_kwargs = tree_map(on_host, (args, kwargs))
-        result = getattr(getattr(torch.ops.aten, packet), overload or "default")(*host_args, **host_kwargs)
+        result = operator(name, args)(*host_args, **host_kwargs)
         given = dict(zip(map(id, tree_leaves((host_args, host_kwargs))), leaves, strict=True))
 
         def on_device(value: Any) -> Any:

@@ -145,7 +145,7 @@ int reduce(const char* in, size_t stride, char* out, size_t count, int type, int
 int create(Comm** made, string name, int rank, int size, bool blocks) {
   if (is_ordered("die-while-forming")) _exit(9);
   const char* host = getenv("NCCL_HOSTID");
-  size_t place = std::hash<string>()(to_string(current_device) + "@" + (host ? host : ""));
+  size_t place = std::hash<string>()(device_name() + "@" + (host ? host : ""));
   Comm* comm = *made = new Comm{name, rank, size};
   if (blocks) return comm->form(place), comm->state;
   std::thread([=] { comm->form(place); }).detach();

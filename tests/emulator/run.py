@@ -43,7 +43,7 @@ def main() -> int:
         env = {
             "LD_PRELOAD": str(build()),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(BUILD), os.environ.get("PYTHONPATH")])),
-            "EMULATED_GPUS": str(args.gpus),
+            "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(args.gpus))),
             "EMULATED_NETWORK": network,
         }
         return subprocess.run(args.command, env=os.environ | env).returncode

@@ -7,6 +7,7 @@
 #include <functional>
 #include <future>
 #include <mutex>
+#include <string>
 #include <thread>
 
 using Done = std::shared_future<void>;
@@ -55,4 +56,5 @@ class Stream {
 // The stream for a handle; a null one means the default stream of this thread's device.
 Stream& stream_of(Stream* handle);
 
-extern thread_local int current_device;
+// What all processes call this thread's device, whichever they may see.
+std::string device_name();

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
 from threading import Timer
@@ -131,3 +132,11 @@ def the_network_breaks(member: Member) -> None:
 @emulated
 def test_an_error_of_the_network_fails_the_group_but_not_the_process(run: Any) -> None:
     assert all(run(the_network_breaks))
+
+
+def test_replicas_on_one_gpu_are_told_what_to_do(tmp_path: Path) -> None:
+    """So it is when a script says `model.cuda()`, and is launched several times on one machine."""
+    with closing(RendezvousStore()) as store, ThreadPoolExecutor() as pool:
+        members = [Member(rank, store.address, tmp_path) for rank in range(2)]
+        told = [str(attempt.exception()) for attempt in [pool.submit(m.meet, 2) for m in members]]
+    assert any("--devices-per-group" in text for text in told), told

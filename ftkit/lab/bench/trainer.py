@@ -16,6 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 
 import ftkit
 from ftkit.lab.bench.figures import bytes_sent, read_flags
@@ -60,6 +61,7 @@ def place(device: str, number: int, total: int) -> torch.device:
     count = torch.cuda.device_count()
     if total > count:
         os.environ.update({"NCCL_HOSTID": f"ftkit-{number}"})
+    os.environ.update({"LOCAL_RANK": str(number % count)})  # from 2.15 on torch binds its groups to that GPU
     torch.cuda.set_device(number % count)
     return torch.device("cuda", number % count)
 
@@ -69,11 +71,12 @@ def wrap(model: Net, groups: int, ranks: int, manager: ftkit.Manager | None = No
     if manager is not None:
         if ranks == 1:
             return ftkit.DistributedDataParallel(manager, model)
-        ftkit.fully_shard(manager, model, units=list(model))
+        ftkit.fully_shard(
+            manager, model, units=list(model), mesh=init_device_mesh(model.input.device.type, (ranks,))
+        )
     elif ranks == 1:
         return nn.parallel.DistributedDataParallel(model)
     else:
-        from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard
 
         names = ("replicate", "shard")
