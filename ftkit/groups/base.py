@@ -211,12 +211,12 @@ class ProcessGroup(ABC):
     @property
     def rank(self) -> int:
         """This process's rank in the current group; GroupError when there is none."""
-        return self._current().rank
+        return self.session().rank
 
     @property
     def size(self) -> int:
         """The number of ranks in the current group; GroupError when there is none."""
-        return self._current().size
+        return self.session().size
 
     def errored(self) -> Exception | None:
         """Return why the current group is of no use any more, None while all is well."""
@@ -227,7 +227,8 @@ class ProcessGroup(ABC):
             session.prune()
         return session.problem()
 
-    def _current(self) -> Session:
+    def session(self) -> Session:
+        """Return that of the current group; GroupError when there is none."""
         session = self._session
         if session is None or session.aborted is not None:
             raise self._absent.error()

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.distributed import Work
 
-from ftkit.errors import GroupError
+from ftkit.errors import Aborted, GroupError
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.work import in_stream_order
 
@@ -23,7 +23,7 @@ class HalvedWork(Work):
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:
         """A subclass starts the first half, as `_inner`; `tensor` holds the result in the end."""
         super().__init__()
-        self._group, self._tensor = group, tensor
+        self._group, self._session, self._tensor = group, group.session(), tensor
         self._inner: Work
         self._turned = self._done = False
 
@@ -40,14 +40,25 @@ class HalvedWork(Work):
         until = None if timeout is None else monotonic() + timeout.total_seconds()
         if not self._turned:
             self._wait(until)
-            self._inner, self._turned = self._turn(), True
+            with self._session.writing:
+                if not self._turned:  # else another thread has waited, too
+                    self._check()
+                    self._inner, self._turned = self._turn(), True
         if not self._done:
             self._wait(until)
-            self._end()
-            self._done = True
+            with self._session.writing:
+                if not self._done:
+                    self._check()
+                    self._end()
+                    self._done = True
         elif until is not None:  # on a device it may have failed since
             self._wait(until)
         return True
+
+    def _check(self) -> None:
+        """After an abort the tensor, and the group, may belong to the next epoch."""
+        if self._session.aborted is not None:
+            raise Aborted(self._session.aborted)
 
     def _wait(self, until: float | None) -> None:
         if until is None:

@@ -34,6 +34,8 @@ class Session(ABC):
         self.aborted: str | None = None
         self.released = False
         self._draining = threading.Lock()
+        self.writing = threading.Lock()
+        """Held by who computes with what a collective has brought; an abort waits for that, too."""
         self.pending: deque[Work] = deque()
         self.left_behind: list[Work] = []
         """What had not ended when the session was released, though it writes nothing any more."""
@@ -154,6 +156,8 @@ class Session(ABC):
                     break
             time.sleep(pause)
             pause = min(pause * 1.3, 0.005)
+        with self.writing:  # whoever takes it later sees that the session is aborted
+            pass
         self._release()
         return True
 

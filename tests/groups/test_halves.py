@@ -1,0 +1,75 @@
+"""Reductions in which who waits computes: an abort must end that, too."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+import torch
+from torch.distributed import Work
+
+from ftkit.errors import Aborted
+from ftkit.groups.gloo import ProcessGroupGloo
+from ftkit.groups.halves import HalvedWork
+from tests.conftest import wait_until
+from tests.groups.ranks import in_a_group
+
+
+class Slow(HalvedWork):
+    """Adds one between its halves, when the test lets it."""
+
+    def __init__(self, group: ProcessGroupGloo, tensor: torch.Tensor) -> None:
+        super().__init__(group, tensor)
+        self.turning, self.may_turn = threading.Event(), threading.Event()
+        self._inner = group.barrier()
+        wait_until(self._inner.is_completed)
+
+    def _turn(self) -> Work:
+        self.turning.set()
+        self.may_turn.wait(15)
+        self._tensor.add_(1)
+        return self._group.barrier()
+
+    def _end(self) -> None:
+        pass
+
+
+def test_nothing_is_written_after_an_abort() -> None:
+    """By then the tensor holds this replica's own gradients again, for the next epoch."""
+
+    def abort_first(group: ProcessGroupGloo) -> float:
+        work = Slow(group, tensor := torch.zeros(1))
+        work.may_turn.set()
+        group.abort()
+        with pytest.raises(Aborted):
+            work.wait()
+        return tensor.item()
+
+    assert in_a_group(1, abort_first) == [0]
+
+
+def test_an_abort_waits_for_who_is_writing() -> None:
+    def abort_meanwhile(group: ProcessGroupGloo) -> bool:
+        work = Slow(group, torch.zeros(1))
+        with ThreadPoolExecutor() as pool:
+            pool.submit(work.wait)
+            assert work.turning.wait(15)
+            _, waiting = wait([pool.submit(group.abort)], 0.2)
+            work.may_turn.set()
+        return bool(waiting)
+
+    assert in_a_group(1, abort_meanwhile) == [True]
+
+
+def test_of_two_that_wait_one_computes() -> None:
+    """The training thread may end its backward pass just when the salvager has started all again."""
+
+    def wait_twice(group: ProcessGroupGloo) -> float:
+        work = Slow(group, tensor := torch.zeros(1))
+        with ThreadPoolExecutor() as pool:
+            wait([pool.submit(work.wait) for _ in range(2)], 0.2)
+            work.may_turn.set()
+        return tensor.item()
+
+    assert in_a_group(1, wait_twice) == [1]
