@@ -23,6 +23,7 @@ from ftkit.core.plane import Plane, plane_of
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.ballots import BallotBox
 from ftkit.groups.base import ProcessGroup
+from ftkit.groups.direct import DirectWork, is_small
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.recut import Part, RecutWork, Shares
 from ftkit.runtime.digest import WRAP
@@ -227,6 +228,8 @@ class Connections:
         codec: Codec | None = None,
         sent: torch.Tensor | None = None,
         parts: Sequence[Part] = (),
+        *,
+        is_bucket: bool = False,
     ) -> Work:
         """Start to sum a tensor over the members, in place; waits for the group if that is still forming.
 
@@ -236,6 +239,8 @@ class Connections:
         data = self.formed()
         if self.shares is not None and parts:
             return RecutWork(data, tensor, self.shares, parts)
+        if is_bucket and codec is None and is_small(tensor, data):  # others may be asked for a future
+            return DirectWork(data, tensor)
         return data.allreduce(tensor) if codec is None else QuantizedWork(data, tensor, codec, sent)
 
     def formed(self) -> ProcessGroup:

@@ -234,7 +234,7 @@ class TrainingStep:
             call.tensor.zero_()  # what the script itself reduces is that of each group's first rank then
         if num == 1:
             return None
-        return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts)
+        return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts, is_bucket=call.held)
 
     def ask(self, question: Callable[[BallotBox], T], *, binds: bool = False) -> T | None:
         """Ask all members something, who all ask in this moment; None if a step is lost, or is so by that.

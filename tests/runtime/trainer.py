@@ -67,7 +67,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=10**9)
     parser.add_argument("--period-ms", type=float, default=10)
-    parser.add_argument("--width", type=int, default=32)
+    parser.add_argument("--width", type=int, default=80)  # so large that gradients take gloo's ring
     parser.add_argument("--start-again", action="store_true", help="end with 75 if asked to leave")
     parser.add_argument("--until", default="", help="end when this file exists")
     parser.add_argument("--fail-at", type=int, default=-1, help="raise in the update of this step, once")
