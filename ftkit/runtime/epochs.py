@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
@@ -98,6 +99,8 @@ class Epochs:
         """Rendezvous addresses of the others in the last epoch, while that has not come to anything."""
         self.epoch: Epoch | None = None
         """The one whose members were met last: those of the running step."""
+        self._form: Callable[[], None] | None = None
+        """Forms the gradients' group of that epoch, if that is yet to be begun."""
         self._reported_epoch = 0
         """The epoch in which a step was committed last."""
         self.error: Exception | None = None
@@ -198,6 +201,8 @@ class Epochs:
         until = None if can_resume is None else time.monotonic() + SAVE_S
         while True:
             self.agree()
+            if rank.phase is Phase.READY:
+                self._form_once()
             if rank.phase is Phase.OUT:
                 if not self._ask(until):
                     return
@@ -334,12 +339,19 @@ class Epochs:
             with self._lock:
                 rank.met(greetings)
             self.epoch, self._unmet = epoch, {}
-            self.connections.form(epoch, self.offers[epoch.id].records)
+            self._form = partial(self.connections.form, epoch, self.offers[epoch.id].records)
+            if rank.phase not in (Phase.COMPARING, Phase.HEALING) or self.healer.forms_meanwhile:
+                self._form_once()
             if epoch.after:
                 self._keeper.send(ev.Entered(epoch.id))
             self.record("configured")
             names = ", ".join(self.members()[:8])
             logger.info("epoch %d with %d members: %s (%s)", epoch.id, len(epoch.seats), names, epoch.reason)
+
+    def _form_once(self) -> None:
+        form, self._form = self._form, None
+        if form is not None:
+            form()
 
     def _compare(self) -> None:
         """Find out who holds other bits than most: they heal, too, and serve nobody."""

@@ -77,6 +77,16 @@ class Healer:
                 f"transport=pg: the live state cannot travel over {type(data).__name__}; use transport=http"
             )
 
+    @property
+    def forms_meanwhile(self) -> bool:
+        """Whether the gradients' group forms during a heal: the state travels over it, or it takes NCCL long.
+
+        gloo's would take processors from the heal, for which all wait; later it forms while they compute.
+        """
+        return (
+            isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
+        )
+
     def digest(self) -> int:
         """Return one number for what this rank holds of the state that all replicas share.
 
