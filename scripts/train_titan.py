@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
 """Train torchtitan's Llama, parallelized by torchtitan, as one replica group of a fault tolerant job.
 
-    pip install torchtitan triton                                             tried with 0.3.0
+    pip install torchtitan==0.3.0 triton                                      for torch 2.13
     ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_titan.py     debug size; runs on CPUs, too
     ftkit launch --groups 2 --nproc-per-group 4 -- scripts/train_titan.py --tensor-parallel 2
 
-The model, its sizes and its parallelism are torchtitan's, in `titan_model`; the loop is a plain one, since
-torchtitan's own trainer runs on GPUs only. The lines that ftkit adds are marked.
+The model, its sizes and its parallelism are torchtitan's, in `titan_model`; the loop is a plain one. What
+ftkit adds is marked. train_titan_recipe.py has torchtitan 0.4 with its own trainer, for torch 2.15.
 """
 
 import argparse
@@ -80,6 +80,8 @@ def titan_model(args: argparse.Namespace) -> tuple[torch.nn.Module, ParallelDims
 def main() -> None:
     """Train until `--steps` steps are committed; the end says whether all groups hold the same weights."""
     args = arguments()
+    if DEVICE.type == "cuda":
+        torch.cuda.set_device(dist.get_node_local_rank())
     dist.init_process_group()  # of this replica group only
     model, dims = titan_model(args)
     optimizer = torch.optim.AdamW(model.parameters(), lr=8e-4, weight_decay=0.1)

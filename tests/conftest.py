@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -26,6 +28,15 @@ def wait_until(condition: Callable[[], Any], timeout_s: float = 15.0, what: str 
             return value
         assert time.monotonic() < deadline, f"not within {timeout_s} s: {what or condition}"
         time.sleep(0.01)
+
+
+def install_apart(folder: Path, *packages: str) -> str:
+    """Install packages that do not belong into the environment, without what they require; return where."""
+    words = ["-m", "pip", "install", "--quiet", "--no-deps", "--target", str(folder), *packages]
+    ran = subprocess.run([sys.executable, *words], check=False, capture_output=True, text=True)
+    if ran.returncode:
+        pytest.skip(f"no such package for this machine, or no index to take it from: {ran.stderr[-500:]}")
+    return str(folder)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.lab.processes import children_of
-from tests.conftest import wait_until
+from tests.conftest import install_apart, wait_until
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("nvidia-resiliency-ext==0.4.1", "nvidia-ml-py==13.620.70", "defusedxml==0.7.1")
@@ -37,12 +37,7 @@ print("done", manager.current_step(), hashlib.sha256(model.weight.detach().numpy
 @pytest.fixture(scope="module")
 def extension(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Install the extension and return the folder."""
-    folder = str(tmp_path_factory.mktemp("extension"))
-    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", folder, *PACKAGES]
-    ran = subprocess.run(install, check=False, capture_output=True, text=True)
-    if ran.returncode:
-        pytest.skip(f"no such package for this machine, or no index to take it from: {ran.stderr[-500:]}")
-    return folder
+    return install_apart(tmp_path_factory.mktemp("extension"), *PACKAGES)
 
 
 @contextlib.contextmanager
