@@ -22,6 +22,7 @@ examples:
   ftkit bench recovery                         kill one of three groups, again and again
   ftkit bench recovery --failure stop          freeze it instead
   ftkit bench recovery --failure backward      kill it inside its backward pass
+  ftkit bench recovery --nproc-per-group 2     the same with a sharded model
   ftkit bench recovery --sync-every 50         the same where groups train locally: no step waits for others
   ftkit bench local --quantize int8            what local training costs, averages sent as 8-bit integers
   ftkit bench local --speeds 1,1,0.5,0.25      what a fast group loses by slow ones that train with it
@@ -57,6 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     _numbers(
         recovery,
         groups=(3, "replica groups"),
+        nproc_per_group=(1, "ranks of each group; several of them divide the model"),
         state_mib=(1.0, "state that a joiner fetches"),
         trials=(5, "failures, one after the other"),
         period_ms=(45.0, "computation of a step"),

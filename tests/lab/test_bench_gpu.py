@@ -19,19 +19,7 @@ def test_without_a_gpu_it_says_so_and_ends_well(capsys: pytest.CaptureFixture[st
     assert (told["gpus"], told["rows"]) == (0, [])
 
 
-@pytest.mark.parametrize(
-    "device",
-    [
-        "cpu",
-        pytest.param(
-            "cuda",
-            marks=[
-                pytest.mark.gpu,
-                pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device"),
-            ],
-        ),
-    ],
-)
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 @pytest.mark.parametrize(
     ("model", "name", "ranks"),
     [("ddp", "DDP, 2 x 1", 1), pytest.param("hsdp", "HSDP, 2 x 2", 2, marks=pytest.mark.long)],

@@ -38,12 +38,13 @@ def measure(args: Namespace, progress: Progress) -> Row:
     result: Row = {"bench": "gpu", "device": device, "gpus": gpus, "replicas": groups, "state_mib": state_mib}
     if device == "cuda" and not gpus:
         return {**result, "rows": [], "note": NO_GPU}
+    result |= {"hardware": torch.cuda.get_device_name() if gpus else "CPU", "torch": torch.__version__}
     rows = []
     for name in models:
         ranks = RANKS[name]
         row: Row = {"model": f"{name}, {groups} x {ranks}"}
         flags: dict[str, Any] = {"device": device, "groups": groups, "ranks": ranks, "model_mib": state_mib}
-        flags |= {"width": 4096, "backend": "nccl"} if gpus else {"width": 512, "backend": "gloo"}
+        flags |= {"width": 4096 if state_mib >= 256 else 512, "backend": "nccl" if gpus else "gloo"}
         with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as folder:
             try:
                 progress(f"{name}: torch alone")

@@ -13,6 +13,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
+from ftkit.errors import ConfigError
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread, write_flags
 from ftkit.lab.faults.orders import Order
 from ftkit.lab.faults.plan import Fault
@@ -20,7 +21,7 @@ from ftkit.lab.job import LocalJob, Setup
 from ftkit.lab.oracle.survivors import pauses
 
 TRAINER = Path(__file__).with_name("trainer.py")
-MODEL = {"device": "cpu", "ranks": 1, "width": 64, "model_mib": 0}
+MODEL = {"device": "cpu", "backend": "gloo", "width": 64, "model_mib": 0}
 """A few kB, so that little but the failure takes time; the rest of the state is only there to be fetched."""
 FAULTS = {
     "kill": "kill",
@@ -38,6 +39,9 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
     With `sync_every` it trains locally, and pauses are from one inner step to the next.
     """
+    ranks = args.nproc_per_group
+    if ranks > 1 and args.sync_every:
+        raise ConfigError("--sync-every is measured with one rank in each group")
     dice = random.Random(args.seed)
     each: list[Row] = []
     with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
@@ -47,12 +51,13 @@ def measure(args: Namespace, progress: Progress) -> Row:
             how="locally" if args.sync_every else "ftkit",
             journal=folder / "journal",
             **chosen(args, "groups", "period_ms", "state_mib"),
-            **(local if args.sync_every else MODEL),
+            **(local if args.sync_every else {**MODEL, "ranks": ranks}),
         )
         setup = Setup(
             folder=folder,
             script=(TRAINER, flags),
             groups=args.groups,
+            ranks=ranks,
             lease_ttl=args.lease_ttl,
             restart_delay_s=1.0,  # the survivors go on alone first
             settings={"timeout": None, "progress_timeout": 2.0 if args.failure == "hang" else None},
@@ -64,6 +69,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
                 time.sleep(dice.uniform(0.0, 0.1))  # so that the failure hits any part of the step
                 each.append(trial(job, job.names[number % args.groups], args.failure))
                 progress(f"trial {number + 1} of {args.trials}: {each[-1]}")
+            steps_ms = [1e3 * pause.seconds for pause in pauses(job.history)]
     pauses_ms = [1e3 * pause for result in each for pause in result["pause_s"]]
     joins_ms = [1e3 * result["join_pause_s"] for result in each]
     next_ms = [1e3 * seconds for result in each for seconds in result["to_next_commit_s"]]
@@ -71,6 +77,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     return {
         "bench": "recovery",
         **chosen(args, "groups", "failure", "state_mib", "period_ms", "lease_ttl", "trials"),
+        "ranks": ranks,
+        "step_p50_ms": median(steps_ms),
         "pause_p50_ms": median(pauses_ms),
         "pause_max_ms": round(max(pauses_ms), 3),
         "to_next_commit_p50_ms": median(next_ms),

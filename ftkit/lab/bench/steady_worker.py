@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 import ftkit
+from ftkit.keeper.stats import FOLLOW_UP_S
 from ftkit.lab.bench.figures import etcd_requests, read_flags
 from ftkit.lab.bench.trainer import Net, stepper, wrap
 
@@ -49,6 +50,7 @@ def main() -> None:
         wait_turn(turn - 1)
         medians_ms.append(statistics.median(step() * 1e3 for _ in range(args.steps)))
         if manager is not None and number == 0:
+            time.sleep(0 if pair else 2 * FOLLOW_UP_S)  # until the keepers have published their first stats
             requests.append(etcd_requests(manager.settings.etcd[0]))
         (out / f"{turn}.{number}.turn").touch()
     told = {"medians_ms": medians_ms[1:], "requests": requests}

@@ -44,10 +44,10 @@ class Net(nn.Sequential):
     """Equal blocks."""
 
     def __init__(self, width: int, mib: int, device: torch.device) -> None:
-        """Have so many MiB of parameters, or one block."""
+        """Have so many MiB of parameters, or one layer."""
         torch.manual_seed(0)
         linears = [nn.Linear(width, width, device=device) for _ in range(mib * 2**18 // width**2 or 1)]
-        super().__init__(*(nn.Sequential(linear, nn.ReLU()) for linear in linears))
+        super().__init__(*(nn.Sequential(linear, nn.ReLU()) if mib else linear for linear in linears))
         self.input = torch.rand(1024 if device.type == "cuda" else 8, width, device=device)
 
 
@@ -92,7 +92,7 @@ def stepper(net: nn.Module, x: torch.Tensor, optimizer: torch.optim.Optimizer) -
     def step() -> float:
         begun = time.perf_counter()
         optimizer.zero_grad()
-        net(x).square().mean().backward()
+        net(x).sum().backward()
         optimizer.step()
         return time.perf_counter() - begun
 
