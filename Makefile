@@ -6,6 +6,7 @@
 #   make chaos   each fault alone with 2, 3 and 5 groups, 100 kills, three etcds, five seeds; proven from the logs
 #   make soak    the same for MINUTES=30, with a fault every few seconds and one SEED
 #   make newest  the check with the newest release of every dependency, in an environment of its own
+#   make emulated the tests for GPUs without one, on an emulated device, with TORCH=2.15.0 for CUDA (gigabytes)
 #   make release build the package, try it in a clean environment, and leave it in dist/ to be uploaded
 #
 # PYTHON=python3.12 chooses the interpreter; ARGS="-k name" goes on to pytest, the demo or the chaos.
@@ -16,13 +17,14 @@ PINS   ?= constraints.txt
 ARGS   ?=
 MINUTES ?= 30
 SEED   ?= 0
+TORCH  ?= 2.15.0
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 
-.PHONY: help venv test check demo docs chaos soak newest release clean
+.PHONY: help venv test check demo docs chaos soak newest emulated release clean
 
 help:
-	@sed -n '3,11s/^# \{0,1\}//p' Makefile
+	@sed -n '3,12s/^# \{0,1\}//p' Makefile
 
 venv: $(STAMP)
 
@@ -60,8 +62,14 @@ newest:
 	rm -rf .venv-newest
 	@$(MAKE) check VENV=.venv-newest PINS=/dev/null
 
+# With === pip takes no build for CPUs, whose version has a suffix.
+emulated:
+	@mkdir -p build && echo 'torch===$(TORCH)' >build/torch.txt
+	@$(MAKE) venv VENV=.venv-$(TORCH) PINS=build/torch.txt
+	@$(PYTHON) tests/emulator/run.py .venv-$(TORCH)/bin/python -m pytest -m gpu $(ARGS)
+
 release: $(STAMP)
 	@$(BIN)/python scripts/package.py --release $(ARGS)
 
 clean:
-	rm -rf $(VENV) .venv-newest build dist *.egg-info .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) .venv-* build dist *.egg-info .hypothesis .mypy_cache .pytest_cache .ruff_cache

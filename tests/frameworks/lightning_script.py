@@ -81,7 +81,9 @@ def main() -> None:
     parser.add_argument("--die-at", default="")
     parser.add_argument("--plain", action="store_true")
     parser.add_argument("--shard", action="store_true")
+    parser.add_argument("--accelerator", default="cpu")
     args = parser.parse_args()
+    os.environ["NCCL_HOSTID"] = str(os.getpid())  # so that NCCL lets all ranks share one GPU
     lightning.seed_everything(1)
     torch.set_num_threads(1)
     model = Model(args.die_at)
@@ -91,7 +93,8 @@ def main() -> None:
     patient = callbacks.EarlyStopping(monitor="val_loss", patience=2, min_delta=0.01)
     trainer = lightning.Trainer(
         strategy="auto" if args.plain else FtkitStrategy(shard=args.shard),
-        accelerator="cpu",
+        accelerator=args.accelerator,
+        devices=1,
         max_epochs=5,
         accumulate_grad_batches=2,
         gradient_clip_val=0.5,

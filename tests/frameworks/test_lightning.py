@@ -111,8 +111,9 @@ def test_who_stood_still_to_the_end_writes_nothing(
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)  # nine processes load Lightning
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 def test_groups_that_share_a_model_end_as_one_process(
-    cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
+    cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, device: str
 ) -> None:
     """Two groups of two processes, over which the model is split; one group dies and comes back.
 
@@ -121,7 +122,7 @@ def test_groups_that_share_a_model_end_as_one_process(
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT
     alone = job.start("alone", "--folder", tmp_path / "alone", "--plain")
-    words = ("--folder", tmp_path / "logs", "--shard")
+    words = ("--folder", tmp_path / "logs", "--shard", "--accelerator", device)
     first = job.start_ranks("trainer-0", *words)
     second = job.start_ranks("trainer-1", *words, "--die-at", "train3")
     job.wait(lambda: not any(rank.alive for rank in second), "the second one to die", first, PATIENCE_S)
