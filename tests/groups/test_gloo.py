@@ -254,7 +254,7 @@ def test_a_race_with_what_ended_meanwhile_waits_for_nothing() -> None:
 
     with ProcessGroupGloo() as group, RendezvousStore() as store:
         group.configure(store.address, "alone", 0, 1, timeout_s=10)
-        session = group._current()
+        session = group.session()
         in_flight = InFlight()
         session.pending.extend([Ended(), in_flight])
         session.prune()

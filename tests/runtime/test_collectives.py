@@ -86,6 +86,7 @@ class Ended:
     def __init__(self) -> None:
         self.error: GroupError | None = None
         self.is_aborting = self.released = False
+        self.backend = None
 
     def problem(self) -> GroupError | None:
         return self.error

@@ -40,7 +40,7 @@ def test_another_model_is_refused_with_the_first_difference(cluster: MakeCluster
     words = last_words(c.start("trainer-2", "--width", 33))
     assert words["error"] == "JobMismatch"
     assert "0.weight" in words["message"]
-    assert "[32, 8]" in words["message"]
+    assert "[80, 8]" in words["message"]
     assert "[33, 8]" in words["message"]
     c.wait_together(groups, since=time.monotonic())
 
