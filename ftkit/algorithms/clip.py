@@ -37,8 +37,11 @@ def clip_grad_norm_(
         RuntimeError: with `error_if_nonfinite`, the norm is no finite number; on all ranks alike.
     """
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
-    manager.passes.end()  # what was only accumulated is averaged first
-    pipeline = _pipeline_of(manager, parameters) if stages is None else stages.get_group()
+    pipeline = None if stages is None else stages.get_group()
+    for replica in manager.passes.replicas:
+        if not (parameters and replica.parameters.isdisjoint(parameters)):  # a stage may have none to clip
+            replica.average_what_is_owed()
+            pipeline = pipeline or replica.pipeline
     grads = [p.grad for p in parameters if p.grad is not None]
     nothing = torch.zeros(1, device=parameters[0].device if parameters else None)
     total = _agree(manager, _group_norm(grads, norm_type, pipeline, nothing))
@@ -47,14 +50,6 @@ def clip_grad_norm_(
     with torch.no_grad():
         scale_all([local(grad) for grad in grads], (max_norm / (total + 1e-6)).clamp(max=1.0))
     return total
-
-
-def _pipeline_of(manager: Manager, parameters: list[torch.Tensor]) -> dist.ProcessGroup | None:
-    """Return the ranks that hold the other stages, if these are the parameters of a pipeline."""
-    for replica in manager.passes.replicas:
-        if replica.pipeline is not None and not (parameters and replica.parameters.isdisjoint(parameters)):
-            return replica.pipeline
-    return None
 
 
 def _group_norm(

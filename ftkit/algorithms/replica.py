@@ -220,6 +220,12 @@ class Replica:
             passes.by_hand = not (self._enabled and step.is_last)
             if not self._checked:
                 self._check_hooks()
+            if step.scales and (passes.more_follow or not self._enabled) and not self._has_told:
+                self._has_told = True
+                logger.warning(
+                    "each step of this schedule divides all that is accumulated, so that earlier batches "
+                    "count less: give it scale_grads=False, and divide the loss by its micro-batches"
+                )
         self._in_schedule = True
         try:
             yield
@@ -227,6 +233,7 @@ class Replica:
             self._in_schedule = False
         if step.trains:
             passes.num_ended += 1
+            self._held_back = self._is_sharded and not step.is_last
             self._owes_in = passes.step  # some schedules write gradients themselves, past all hooks
             if not (passes.by_hand or passes.more_follow):
                 self.average()
@@ -366,8 +373,12 @@ class Replica:
         if held_back:
             raise FtkitError(
                 "FSDP2 has not reduced any gradient of this step: call set_requires_gradient_sync(True) "
-                "before the last of its backward passes"
+                "before the last of its backward passes, or let the last schedule `finalize_gradients`"
             )
+        self.average_what_is_owed()
+
+    def average_what_is_owed(self) -> None:
+        """Average what was only accumulated in this step."""
         if self._owes_in == self._manager.passes.step:
             self.average()
 

@@ -181,6 +181,8 @@ class ScheduleStep:
         """Not so without a loss, nor within the schedule's `eval`."""
         self.is_last = bool(options.get("finalize_gradients", True))
         """Else FSDP2 keeps the gradients back for a later call (from torch 2.15 on)."""
+        self.scales = self.is_last and schedule.scale_grads and schedule._n_microbatches > 1
+        """Whether it divides `.grad` by the number of micro-batches at its end."""
 
 
 class ModuleHook:

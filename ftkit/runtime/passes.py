@@ -25,6 +25,9 @@ class Replica(Protocol):
     came: int | None
     """The number of the last backward pass that has come through what is wrapped."""
 
+    def average_what_is_owed(self) -> None:
+        """Average what was only accumulated in this step."""
+
     def remove(self) -> None:
         """Do so no longer."""
 

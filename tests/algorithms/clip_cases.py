@@ -69,3 +69,18 @@ def norms_that_part(place: Place, settings: dict[str, Any]) -> float:
 def each_group_has_its_own_norm(patch: pytest.MonkeyPatch) -> None:
     """Keep the number of this group."""
     patch.setattr("ftkit.algorithms.clip._agree", lambda _, own: own)
+
+
+def clip_in_the_middle(place: Place, settings: dict[str, Any]) -> list[float]:
+    """Clip what was only accumulated, and train something else afterwards; return the norm, and that."""
+    model, other = nn.Linear(1, 1, bias=False), nn.Parameter(torch.zeros(()))
+    with manager(settings) as m:
+        replica = ftkit.replicate(m, model)
+        steps = ftkit.Optimizer(m, torch.optim.SGD([model.weight, other], lr=1.0))
+        steps.zero_grad()
+        with replica.no_sync():
+            model(torch.full((1, 1), 1.0 + place.group)).sum().backward()
+        norm = ftkit.clip_grad_norm_(m, model.parameters(), 1.0)
+        (other * place.group).backward()
+        steps.step()
+    return [norm.item(), other.item()]

@@ -47,3 +47,8 @@ def test_groups_that_add_up_differently_clip_by_one_number(
 ) -> None:
     """H6: else their weights part in the last bit, and each heal finds another model."""
     assert len(set(world.run(cases.planted, bug, clip_cases.norms_that_part))) == numbers
+
+
+@pytest.mark.slow
+def test_what_is_clipped_is_averaged_first_and_nothing_else_is(world: World) -> None:
+    assert world.run(clip_cases.clip_in_the_middle) == [[1.5, -0.5]] * 4
