@@ -197,6 +197,8 @@ class ProcessGroupNCCL(ProcessGroup):
         backend = torch_nccl.make_backend(store, attempt.rank, attempt.size, self._device, attempt.left_s())
         abort = _Abort(backend)
         try:
+            if attempt.given_up is not None:
+                raise GroupError(attempt.given_up)
             # This forms the communicator, which no abort interrupts. If a member dies meanwhile, this thread
             # stays behind until torch gives up, and the next epoch is formed beside it.
             first = backend.allreduce([torch.zeros(1, device=self._device)], dist.AllreduceOptions())
