@@ -13,7 +13,7 @@ import argparse
 import hashlib
 import json
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -50,6 +50,10 @@ from torchtitan.observability.logging import init_logger
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 
+class StepLost(Exception):
+    """Leaves torchtitan's step, which takes it for granted that the model was updated."""
+
+
 class Engine(training_engine.TrainingEngine):
     """Averages gradients over the groups, and updates the model when all have voted for it."""
 
@@ -74,9 +78,10 @@ class Engine(training_engine.TrainingEngine):
     def optim_step(self) -> torch.Tensor:
         """Clip by one norm in all groups, and vote."""
         self.norm = ftkit.clip_grad_norm_(self.manager, self.optim.parameters, self.optim.config.max_norm)
-        if self.manager.should_commit():
-            super().optim_step()
-            self.manager.finish_step()
+        if not self.manager.should_commit():
+            raise StepLost
+        super().optim_step()
+        self.manager.finish_step()
         return self.norm
 
     def save_checkpoint(self, *, last_step: bool = False) -> bool:
@@ -97,7 +102,8 @@ class Trainer(trainer.Trainer):
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Heal first, which may set the number of the step."""
         self.engine.manager.start_step()
-        super().train_step(data_iterator)
+        with suppress(StepLost):  # its samples come again
+            super().train_step(data_iterator)
 
 
 class Text(BaseDataLoader):

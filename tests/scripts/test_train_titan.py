@@ -40,6 +40,7 @@ def train(log: Path, *words: object, steps: int, kill_at: str = "") -> str:
         job.wait(240)
     text = log.read_text()
     assert ("SIGKILL" in text) == bool(kill_at)
+    assert "trainer-0: exit" not in text, "it cannot go on alone, so it loses a step, and no more"
     ends = re.findall(rf"rank \d: version \d+-{steps}, weights \w+", text)
     assert (len(ends), len(set(ends))) == (4, 2), ends
     return text
