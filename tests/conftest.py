@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import signal
 import subprocess
 import sys
@@ -17,6 +18,11 @@ from ftkit.etcd.embedded import EtcdServer
 
 # What a shell has started in the background ignores SIGINT, and so would all that the tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# A process has one such server, whichever test starts it.
+multiprocessing.set_forkserver_preload(
+    ["tests.algorithms.hsdp_cases", "tests.transport.shard_process", "torch._dynamo"]
+)
 
 
 def wait_until(condition: Callable[[], Any], timeout_s: float = 15.0, what: str = "") -> Any:

@@ -80,9 +80,6 @@ class World:
 
     def _start(self) -> None:
         context = mp.get_context("forkserver")
-        context.set_forkserver_preload(
-            ["tests.algorithms.hsdp_world", "tests.algorithms.hsdp_cases", "torch._dynamo"]
-        )
         ends = [context.Pipe() for _ in self.places]
         self._pipes = [ours for ours, _ in ends]
         store = self._folder / uuid.uuid4().hex

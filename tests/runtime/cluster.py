@@ -15,6 +15,7 @@ from pathlib import Path
 from ftkit.etcd.ports import free_ports
 from ftkit.lab.faults.orders import Orders
 from ftkit.lab.processes import keepers_of
+from tests.runtime import warm
 
 TRAINER = Path(__file__).with_name("trainer.py")
 
@@ -28,7 +29,7 @@ class Group:
         replica_id: str,
         env: dict[str, str],
         args: tuple[str, ...],
-        wrap: Callable[..., list[str]] = lambda _, *words: [*words],
+        wrap: Callable[..., list[str]] | None = None,
     ) -> None:
         self.replica_id = replica_id
         self.log = folder / f"{replica_id}-{time.monotonic_ns()}.jsonl"
@@ -36,6 +37,11 @@ class Group:
         self._rows: list[dict] = []
         self._read = 0
         environment = {**os.environ, "OMP_NUM_THREADS": "1", **env, "FTKIT_REPLICA_ID": replica_id}
+        self.log.touch()
+        self.log.with_suffix(".err").touch()
+        if wrap is None:
+            self.process = warm.start([*args], environment, self.log, self.log.with_suffix(".err"))
+            return
         with self.log.open("wb") as out, self.log.with_suffix(".err").open("wb") as err:
             command = wrap(replica_id, sys.executable, *args)
             self.process = subprocess.Popen(command, stdout=out, stderr=err, env=environment)
@@ -88,7 +94,7 @@ class Cluster:
         self.groups: list[Group] = []
         self.orders = Orders(folder)
         """For trainers that are started with `inside=True`."""
-        self.wrap: Callable[..., list[str]] = lambda _, *words: [*words]
+        self.wrap: Callable[..., list[str]] | None = None
         """Given a replica id and a command: the command that runs it elsewhere."""
 
     def train_with(self, script: str) -> None:

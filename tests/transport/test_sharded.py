@@ -26,7 +26,6 @@ class Ranks:
         self, target: Callable[..., None], size: int, store: Path, *, trainer: object = False
     ) -> None:
         context = mp.get_context("forkserver")
-        context.set_forkserver_preload(["tests.transport.shard_process"])
         ends = [context.Pipe() for _ in range(size)]
         self.pipes = [ours for ours, _ in ends]
         self.processes = [
