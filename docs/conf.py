@@ -24,6 +24,7 @@ docs/compared
 :hidden:
 docs/data
 docs/sharding
+docs/gpus
 docs/local-training
 docs/loops
 ```
