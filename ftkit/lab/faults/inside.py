@@ -59,6 +59,7 @@ class Saboteur:
     def install(self) -> None:
         """Hook into torch and into the trainer's marks, for the rest of the process's life."""
         torch.nn.modules.module.register_module_forward_pre_hook(self._forward)
+        torch.nn.modules.module.register_module_forward_hook(self._hook_parameters)
         register_optimizer_step_pre_hook(self._update)
         register_optimizer_step_post_hook(self._updated)
         self._after(ProgressReporter, "mark", lambda phase, *_: MARKS.get(phase, ""))
@@ -78,13 +79,16 @@ class Saboteur:
 
     # -- where the training thread is ----------------------------------------------------------------
 
-    def _forward(self, module: torch.nn.Module, _: object) -> None:
+    def _forward(self, *_: object) -> None:
+        if torch.is_grad_enabled():
+            self.enter("forward")
+
+    def _hook_parameters(self, module: torch.nn.Module, *_: object) -> None:
+        """After a forward: before it a unit of FSDP2 holds shards, which autograd never sees."""
         for parameter in module.parameters(recurse=False):
             if id(parameter) not in self._hooked and parameter.requires_grad:
                 self._hooked.add(id(parameter))
                 parameter.register_hook(self._backward)  # type: ignore[no-untyped-call]
-        if torch.is_grad_enabled():
-            self.enter("forward")
 
     def _backward(self, gradient: torch.Tensor) -> torch.Tensor | None:
         """Before the gradient is accumulated, and so before it is averaged."""

@@ -1,0 +1,18 @@
+"""`ftkit bench recovery` as its user runs it; how long anything takes is not asserted."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+
+@pytest.mark.slow
+def test_a_sharded_group_is_killed_in_its_backward_pass() -> None:
+    """Its one layer is a unit of FSDP2, whose parameters are whole only within the forward."""
+    words = "bench recovery --groups 2 --nproc-per-group 2 --failure backward --trials 1 --json"
+    found = json.loads(subprocess.check_output([sys.executable, "-m", "ftkit.cli.main", *words.split()]))
+    assert (found["ranks"], len(found["each"]), found["failed_steps"]) == (2, 1, 0)
+    assert found["pause_p50_ms"] > found["period_ms"]
