@@ -75,6 +75,7 @@ class Model:
         self.module = torch.nn.Linear(2, 1, bias=False)
         self.saboteur = Saboteur(self.orders, "a", folder / "chaos.jsonl")
         self.module.register_forward_pre_hook(self.saboteur._forward)
+        self.module.register_forward_hook(self.saboteur._hook_parameters)
         self.optimizer = torch.optim.SGD(self.module.parameters(), lr=0.1)
         self.optimizer.register_step_pre_hook(self.saboteur._update)
         self.optimizer.register_step_post_hook(self.saboteur._updated)
