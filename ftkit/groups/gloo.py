@@ -268,8 +268,7 @@ class ProcessGroupGloo(ProcessGroup):
             device = _make_device(self._hostname or attempt.link.local_host, self._interface)
             attempt.part_fds = device.fds
             attempt.cut_parts = lambda: _cut_unfinished(device, attempt.size)
-            if attempt.given_up is not None:
-                raise GroupError(attempt.given_up)
+            attempt.check()
             store = _LinkStore(attempt.link)
         options._devices = [device.torch_device]
         backend = gloo(store, attempt.rank, attempt.size, options)

@@ -197,8 +197,7 @@ class ProcessGroupNCCL(ProcessGroup):
         backend = torch_nccl.make_backend(store, attempt.rank, attempt.size, self._device, attempt.left_s())
         abort = _Abort(backend)
         try:
-            if attempt.given_up is not None:
-                raise GroupError(attempt.given_up)
+            attempt.check()
             # This forms the communicator, which no abort interrupts. If a member dies meanwhile, this thread
             # stays behind until torch gives up, and the next epoch is formed beside it.
             first = backend.allreduce([torch.zeros(1, device=self._device)], dist.AllreduceOptions())
@@ -206,8 +205,7 @@ class ProcessGroupNCCL(ProcessGroup):
             attempt.cut_parts = abort.begin
             session = _NcclSession(abort, store, attempt, self.timeout_s)
             session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
-            if attempt.given_up is not None:
-                raise GroupError(attempt.given_up)
+            attempt.check()
         except BaseException as error:
             abort.begin()
             if "invalid usage" in str(error):

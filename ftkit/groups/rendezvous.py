@@ -71,6 +71,11 @@ class Attempt:
             threading.Thread(target=self._cut_for, args=(math.inf, 0.02), daemon=True).start()
         self.settled.set()
 
+    def check(self) -> None:
+        """Raise GroupError if the try has been given up; for who builds its session."""
+        if self.given_up is not None:
+            raise GroupError(self.given_up)
+
     def take(self) -> Session | None:
         """Return what was built, once; what is built later is thrown away by its builder."""
         with self._lock:
