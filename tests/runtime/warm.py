@@ -19,6 +19,7 @@ import threading
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from typing import BinaryIO
 
 
@@ -67,8 +68,7 @@ class Parent:
             env={**os.environ, "OMP_NUM_THREADS": "1"},
         )
         self._children: dict[int, Child] = {}
-        self._made = threading.Semaphore(0)
-        self._newest = 0
+        self._made: SimpleQueue[Child] = SimpleQueue()
         threading.Thread(target=self._listen, daemon=True).start()
 
     def start(self, words: list[str], env: dict[str, str], out: Path, err: Path) -> Child:
@@ -77,16 +77,18 @@ class Parent:
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(order).encode() + b"\n")
         self._process.stdin.flush()
-        assert self._made.acquire(timeout=60), "the process that has loaded torch does not answer"
-        return self._children[self._newest]
+        try:
+            return self._made.get(timeout=60)
+        except Empty:
+            raise AssertionError("the process that has loaded torch does not answer") from None
 
     def _listen(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             pid, code = json.loads(line)
             if code is None:
-                self._children[pid], self._newest = Child(pid), pid
-                self._made.release()
+                self._children[pid] = Child(pid)
+                self._made.put(self._children[pid])
             else:
                 self._children.pop(pid).end(code)
 
