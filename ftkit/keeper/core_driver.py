@@ -163,6 +163,7 @@ class CoreDriver:
             else:
                 self.writer.submit(effect)
         for event in events:
+            self.writer.note(event)
             self._on_handled(event)
 
     # -- what is repeated --------------------------------------------------------------------------

@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 PROOF_TTL_S = 3600
 _RETRIES = 10
+_TWICE_BYTES = 100_000
+"""A larger epoch gets its copy by a request of its own: etcd takes at most 1.5 MB in one."""
 
 Write = ev.Hold | ev.Depart | ev.PutAbort | ev.PutEpoch | ev.AckControl | Admission | Stats
 """What the thread can be asked for: effects of the core, the group's admission, and figures to publish."""
@@ -73,6 +75,7 @@ class EtcdWriter:
         self._own = _MemberKey()
         self._ticket_revision = 0
         self._proof_lease = 0
+        self._abort_seen: ev.Changed | None = None
         self._thread = threading.Thread(target=self._run, name="keeper writer", daemon=True)
 
     def start(self) -> None:
@@ -88,6 +91,12 @@ class EtcdWriter:
         with self._changed:
             self._pending[kind] = write
             self._changed.notify()
+
+    def note(self, event: ev.Event) -> None:
+        """Keep what the watch shows of the `abort` key: then a death is told without reading that first."""
+        if isinstance(event, ev.Changed | ev.Listed) and event.section == "abort":
+            found = event.found if isinstance(event, ev.Listed) else (event,)
+            self._abort_seen = found[0] if found else ev.Changed("abort", "", None)
 
     def close(self) -> None:
         """Write no more."""
@@ -248,13 +257,15 @@ class EtcdWriter:
         """In one transaction, delete the member key and the ticket, put the proof of death and the abort."""
         try:
             self._proof_lease = self._proof_lease or self._etcd.grant(PROOF_TTL_S)
-            return self._prove(effect)
+            if not self._prove(effect):
+                return False
         except LeaseLost:
             self._proof_lease = 0
             return False
         except EtcdNoSpace as error:
             # The others see the member vanish all the same: its lease is given back in a moment.
             logger.warning("no proof of death can be written: %s", error)
+        self.close()  # the core asks again if the watch has shown the abort before this answer
         self._post(ev.Vanished())
         return True
 
@@ -273,13 +284,13 @@ class EtcdWriter:
             finished = msgspec.structs.replace(effect.finished, time=time.time())
             then.append(Put(self._keys.finished, encode(finished)))
         answer = self._etcd.txn(conditions, then)
-        if not answer.succeeded and self._learn(answer.found.get(self._member)):
-            return False
-        self._post(ev.Vanished())
-        return True
+        return answer.succeeded or not self._learn(answer.found.get(self._member))
 
     def _before(self, abort: Abort) -> Unchanged | None:
         """Return as a condition how the `abort` key stands; None if it ends this epoch, or a later one."""
+        seen, self._abort_seen = self._abort_seen, None  # if the watch lags, the next try reads
+        if seen is not None and not (isinstance(seen.value, Abort) and seen.value.epoch >= abort.epoch):
+            return Unchanged(self._keys.abort, seen.revision)
         found = self._etcd.get(self._keys.abort)
         standing = None if found is None else decode("abort", found.key, found.value)
         if standing is not None and standing.epoch >= abort.epoch:
@@ -307,21 +318,25 @@ class EtcdWriter:
         epoch = msgspec.structs.replace(epoch, id=number, time=epoch.time or now)
         value = encode(epoch)
         over = Delete(self._keys.finished)  # who finished before the others has not ended the training
+        oldest = self._keys.timeline_of(max(0, epoch.id - timeline_kept(len(value)) + 1))
+        timeline: list[Op] = [
+            Put(self._keys.timeline_of(epoch.id), value),
+            Delete(self._keys.timeline, oldest),
+        ]
+        fits_twice = len(value) <= _TWICE_BYTES
         answer = self._etcd.txn(
             [
                 Unchanged(self._keys.epoch, effect.revision),
                 *(Unchanged(self._keys.member_of(name), 0) for name in effect.absent),
             ],
-            [Put(self._keys.epoch, value), over],
+            [Put(self._keys.epoch, value), over, *(timeline if fits_twice else ())],
         )
         if not answer.succeeded:
             self._post(ev.ProposalFailed())
             return
         logger.info("epoch %d proposed: %s", epoch.id, epoch.reason)
-        # Apart from it: twice a large epoch does not fit into one request, of at most 1.5 MB.
-        copy = Put(self._keys.timeline_of(epoch.id), value)
-        oldest = self._keys.timeline_of(max(0, epoch.id - timeline_kept(len(value)) + 1))
-        self._etcd.txn([], [copy, Delete(self._keys.timeline, oldest)])
+        if not fits_twice:
+            self._etcd.txn([], timeline)
 
 
 def _revision(kv: KV | None) -> int:

@@ -41,6 +41,8 @@ _DRAIN_S = 2.0
 """How long the last messages to the ranks may take."""
 _FOLLOW_S = 0.05
 """When a rank has left unplanned, how long to wait for the others, which usually leave at the same step."""
+_RECOVERY_S = 0.1
+"""How long the keeper of a dead group leaves etcd and the processors to the survivors, then cleans up."""
 
 
 class Keeper:
@@ -142,6 +144,8 @@ class Keeper:
         for peer in self._ranks.values():
             peer.close(_DRAIN_S)
         self._server.close()
+        if self._group.goodbye() is None:
+            time.sleep(_RECOVERY_S)
         self._core.close()
         self._etcd.close()
         if self._progress is not None:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import Record, Ticket
+from ftkit.core.model import FRESH, Abort, Departed, Epoch, Record, Seat, Ticket
 from ftkit.etcd.client import Etcd, EtcdSettings
-from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.etcd_writer import EtcdWriter
 from tests.conftest import wait_until
@@ -91,3 +91,48 @@ def test_a_wish_that_only_looks_like_the_last_is_carried_out(scene: Scene, then:
     scene.etcd.let.release()
     wait_until(lambda: len(scene.told) == 2)
     assert scene.revision() > first > 0
+
+
+DEPARTED = Departed(replica_id="a", incarnation="1", how="SIGKILL", version=FRESH)
+ABORT = Abort(epoch=5, by="a", why="a is dead")
+
+
+def test_a_death_is_told_by_one_transaction_and_no_read(scene: Scene, monkeypatch: pytest.MonkeyPatch):
+    """The survivors wait for it, and then need etcd themselves."""
+    older = Abort(epoch=3, by="b", why="")
+    scene.writer.note(ev.Changed("abort", "", older, scene.etcd.put(scene.keys.abort, encode(older))))
+    get, read = scene.etcd.get, []
+    monkeypatch.setattr(scene.etcd, "get", lambda key: read.append(key) or get(key))
+    scene.writer.submit(ev.Depart(DEPARTED, ABORT))
+    scene.etcd.let.release()
+    assert scene.etcd.begun.acquire(timeout=15)
+    scene.writer.submit(ev.Depart(DEPARTED, None))  # the watch was faster than the answer
+    scene.etcd.let.release()
+    wait_until(lambda: ev.Vanished() in scene.told)
+    assert not scene.etcd.begun.acquire(timeout=0.2)
+    assert not read
+    assert get(scene.keys.abort).value == encode(ABORT)
+
+
+@pytest.mark.parametrize("is_seen", [False, True])
+@pytest.mark.parametrize("epoch", [4, 5, 6])
+def test_an_abort_replaces_only_an_older_one_though_the_watch_lags(scene: Scene, epoch: int, is_seen: bool):
+    other = Abort(epoch=epoch, by="b", why="")
+    change = ev.Changed("abort", "", other, scene.etcd.put(scene.keys.abort, encode(other)))
+    scene.writer.note(ev.Listed("abort", (change,) if is_seen else ()))
+    scene.writer.submit(ev.Depart(DEPARTED, ABORT))
+    scene.etcd.let.release(10)
+    wait_until(lambda: ev.Vanished() in scene.told)
+    assert scene.etcd.get(scene.keys.abort).value == encode(ABORT if epoch < ABORT.epoch else other)
+    assert scene.etcd.get(scene.keys.departed_of("a")).value == encode(DEPARTED)
+
+
+@pytest.mark.parametrize("members", [3, 7000])
+def test_an_epoch_and_its_copy_are_one_write_unless_etcd_would_refuse_that(scene: Scene, members: int):
+    seats = tuple(Seat(f"{number:064}", "1" * 32, FRESH) for number in range(members))
+    scene.writer.submit(ev.PutEpoch(Epoch(id=1, seats=seats), 0))
+    scene.etcd.let.release(10)
+    wait_until(lambda: scene.etcd.get(scene.keys.timeline_of(1)))
+    epoch, copy = scene.etcd.get(scene.keys.epoch), scene.etcd.get(scene.keys.timeline_of(1))
+    assert copy.value == epoch.value
+    assert (copy.mod_revision == epoch.mod_revision) == (2 * len(epoch.value) < 1_500_000)
