@@ -125,7 +125,6 @@ class Connections:
         elif self._newest_met < epoch.id:
             raise GroupError("its members have not met")
         self.drop_ahead("another epoch was entered")
-        self._wait_formed()
         self._note_shares(self._place(epoch, records)[0])
         self._check()
 
@@ -215,6 +214,7 @@ class Connections:
             except Exception as error:  # raised when the first gradient comes
                 self._form_error = error
 
+        self._wait_formed()
         self._form_error = None
         self._forming = self.pool.start(work, "ftkit-form")
 

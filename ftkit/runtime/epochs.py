@@ -330,6 +330,9 @@ class Epochs:
         assert epoch is not None, "there is somebody to meet"
         self.progress.mark(StepPhase.CONFIGURING)
         with self._waiting():
+            self._form = partial(self.connections.form, epoch, self.offers[epoch.id].records)
+            if not epoch.after:  # nobody trains meanwhile, and gradients may be waiting already
+                self._form_once()
             self.connections.meet(epoch, self.offers[epoch.id].records)
             if rank.resumes and not (can_resume is not None and can_resume()):
                 rank.give_step_up()
@@ -339,7 +342,6 @@ class Epochs:
             with self._lock:
                 rank.met(greetings)
             self.epoch, self._unmet = epoch, {}
-            self._form = partial(self.connections.form, epoch, self.offers[epoch.id].records)
             if rank.phase not in (Phase.COMPARING, Phase.HEALING) or self.healer.forms_meanwhile:
                 self._form_once()
             if epoch.after:
