@@ -52,6 +52,7 @@ from ftkit.runtime.peers import Peers
 from ftkit.runtime.state import Load, Save, StateRegistry
 from ftkit.runtime.step import TrainingStep
 from ftkit.runtime.telemetry import Timeline, TimelineEvent
+from ftkit.runtime.warm_up import warm_up
 from ftkit.runtime.watchdog import Watchdog
 from transport import DistributedTransport, HTTPTransport, Transport
 
@@ -230,6 +231,7 @@ class Manager:
         if not self._joined:
             self._choose_group()
             self._healer.check_transport()
+            self._connections.pool.start(warm_up, "ftkit-warm-up").wait()
             welcome = self._bootstrap.join(lambda: bool(self._step.signalled))
             self._step.epochs.progress.open(welcome.progress_file, self.settings.group_rank)
             self._connections.connect_group(self._bootstrap.group_store)
