@@ -141,6 +141,8 @@ class Setup:
     """More of ftkit's."""
     etcd_servers: int = 1
     etcd_auth: bool = False
+    look_s: float = LOOK_S
+    """How often `wait` reads the journals, which takes a processor from the trainers."""
 
 
 class LocalJob:
@@ -251,7 +253,7 @@ class LocalJob:
             self.look()
             if time.monotonic() > deadline or self.trouble:
                 return False
-            time.sleep(LOOK_S)
+            time.sleep(self.setup.look_s)
         return True
 
     def wait_for(self, condition: Callable[[], bool], what: str, limit_s: float = PATIENCE_S) -> None:

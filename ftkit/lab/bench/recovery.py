@@ -56,9 +56,11 @@ def measure(args: Namespace, progress: Progress) -> Row:
         setup = Setup(
             folder=folder,
             script=(TRAINER, flags),
+            takes_orders=args.failure in ("backward", "vote", "hang"),  # its hooks lengthen each step
             groups=args.groups,
             ranks=ranks,
             lease_ttl=args.lease_ttl,
+            look_s=0.1,
             restart_delay_s=1.0,  # the survivors go on alone first
             settings={"timeout": None, "progress_timeout": 2.0 if args.failure == "hang" else None},
         )

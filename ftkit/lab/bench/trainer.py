@@ -140,12 +140,12 @@ def train_with_ftkit(args: Any) -> None:
 
     manager.register_state_dict_fn("model", load, lambda: {"model": model.state_dict(), "extra": extra})
     tell = open_journal(args.journal, manager) if rank == 0 else lambda *_, **__: None
-    manager.on_event(lambda event: tell("event", kind=event.kind, **event.detail))
+    manager.on_event(lambda e: tell("event", kind=e.kind, **e.detail) if e.kind == "healed" else None)
 
     while True:
         before = manager.current_step()
         optimizer.zero_grad()
-        loss = net(model.input).square().mean()
+        loss = net(model.input).mean()
         time.sleep(args.period_ms / 1e3)  # more of the step's computation
         loss.backward()
         optimizer.step()

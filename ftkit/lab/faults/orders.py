@@ -6,6 +6,7 @@ The file outlives its reader: an order for a newcomer waits for the next process
 from __future__ import annotations
 
 import contextlib
+import os
 from pathlib import Path
 
 import msgspec
@@ -70,6 +71,8 @@ class Orders:
 
     def take(self, replica: str, phase: str) -> Order | None:
         """Return the order for this phase to the first process that asks; `done` must follow."""
+        if not os.access(f"{self._folder}/{replica}.order", os.F_OK):
+            return None  # as in almost every phase of every step, of which benchmarks take the time
         path = self._path(replica)
         with contextlib.suppress(FileNotFoundError):
             order = msgspec.json.decode(path.read_bytes(), type=Order)
