@@ -144,7 +144,7 @@ class Keeper:
         for peer in self._ranks.values():
             peer.close(_DRAIN_S)
         self._server.close()
-        if self._group.goodbye() is None:
+        if self._is_member and self._group.goodbye() is None:
             time.sleep(_RECOVERY_S)
         self._core.close()
         self._etcd.close()

@@ -82,6 +82,7 @@ class Healer:
         """Whether the gradients' group forms during a heal: the state travels over it, or it takes NCCL long.
 
         gloo's would take processors from the heal, for which all wait; later it forms while they compute.
+        That is for planned epochs: in the others it has begun to form before anybody knows of a heal.
         """
         return (
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
