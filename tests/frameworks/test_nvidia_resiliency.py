@@ -30,7 +30,9 @@ def hang():
 
 """
 ENDING = """
-print("done", manager.current_step(), hashlib.sha256(model.weight.detach().numpy()).hexdigest())
+weights = hashlib.sha256(model.weight.detach().numpy()).hexdigest()
+with open(f"{__file__}.{manager.replica_id}", "a") as file:  # the launcher writes into the lines of the log
+    print("done", manager.current_step(), weights, file=file)
 """
 
 
@@ -103,5 +105,7 @@ def test_a_replica_that_hangs_is_killed_and_comes_back_while_the_other_waits_unh
     assert (process.returncode, other.returncode) == (0, 0), told[-3000:] + others[-3000:]
     assert reason in told
     assert "will restart" not in others
-    (done,), (others_done,) = (re.findall("^done 20 .*", text, re.M) for text in (told, others))
-    assert done == others_done
+    ends = [path.read_text() for path in tmp_path.glob("train.py.*")]
+    assert len(ends) == 2, told[-3000:] + others[-3000:]
+    assert ends[0] == ends[1]
+    assert re.fullmatch(r"done 20 \w+\n", ends[0])

@@ -111,6 +111,7 @@ def test_who_thaws_in_the_next_life_yields_to_those_who_train(
     frozen = (straggler.keeper_pid(), straggler.process.pid)
     for pid in frozen:
         os.kill(pid, signal.SIGSTOP)
+    lease_over = time.monotonic() + 2.5  # who is back before is a running member, and leads (I8)
     for group in killed:
         group.process.kill()
         group.process.wait()
@@ -118,6 +119,7 @@ def test_who_thaws_in_the_next_life_yields_to_those_who_train(
     own_etcd.start()
     groups = [c.start(group.replica_id) for group in killed]
     c.wait_together(groups)
+    c.wait(lambda: time.monotonic() > lease_over, "the straggler's lease to be over", groups)
     for pid in frozen:
         os.kill(pid, signal.SIGCONT)
     c.wait_together([*groups, straggler], since=time.monotonic())

@@ -101,11 +101,11 @@ def test_of_two_sides_that_both_reach_etcd_one_commits(
         c.end()
 
 
-def ballot_waits(machines: Machines, host: str) -> bool:
-    """Say whether something that a peer has sent lies unread in a socket of a machine."""
-    table = subprocess.run(machines.command(host, "cat", "/proc/net/tcp"), capture_output=True, check=True)
-    rows = [line.split() for line in table.stdout.decode().splitlines()[1:]]
-    return any(row[3] == "01" and int(row[4].partition(":")[2], 16) > 0 for row in rows)
+def ballot_waits(machines: Machines, host: str, peer: str) -> bool:
+    """Say whether something that a peer has sent lies unread on a machine, as its keeper's words do, too."""
+    ask = ("ss", "--tcp", "--numeric", "--no-header", "state", "established", "dst", machines.address(peer))
+    table = subprocess.run(machines.command(host, *ask), capture_output=True, check=True)
+    return any(int(line.split()[0]) > 0 for line in table.stdout.splitlines())
 
 
 @pytest.mark.slow
@@ -119,7 +119,7 @@ def test_a_vote_that_reached_one_member_only_is_not_trusted_when_that_one_return
         a, b = start(c, machines, names, "--period-ms", 50, inside=True)
         c.orders.give("trainer-0", Order(act="stop", phase="vote"))
         c.wait(lambda: process_state(a.process.pid) == "T", "A to stop before it votes", [a, b])
-        c.wait(lambda: ballot_waits(machines, "trainer-0"), "B's ballot to arrive", [a, b])
+        c.wait(lambda: ballot_waits(machines, *names), "B's ballot to arrive", [a, b])
         machines.part(("etcd", "trainer-1"), ("trainer-0",))
         since = a.signal(signal.SIGCONT)
         c.wait(lambda: bool(a.commits(since)), "A to commit, with B's ballot but without its ear", [a, b])
