@@ -61,8 +61,10 @@ def _install_messages(folder: Path) -> None:
 
 
 def _serialized_descriptor(path: Path) -> bytes:
-    """Read the bytes of `serialized_pb=...` out of a generated file, without running it."""
-    code = ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-    keyword = next(node for node in code if isinstance(node, ast.keyword) and node.arg == "serialized_pb")
-    text = next(node.value for node in ast.walk(keyword.value) if isinstance(node, ast.Constant))
+    """Read the bytes of `serialized_pb=...` out of a generated file, without running it.
+
+    protoc writes them on one line. To parse all of the file would take a fifth of a keeper's start.
+    """
+    line = path.read_text(encoding="utf-8").partition("serialized_pb=")[2].partition("\n")[0]
+    text = next(node.value for node in ast.walk(ast.parse(line)) if isinstance(node, ast.Constant))
     return text if isinstance(text, bytes) else str(text).encode("latin-1")
