@@ -29,13 +29,14 @@ help:
 venv: $(STAMP)
 
 # Only rebuilt when the dependencies change; a failed installation leaves no stamp and is taken up again.
-# Compiled here, since Python may have been told to write no bytecode: each process then starts 0.2 s later.
+# Compiled here, since Python may have been told to write no bytecode: on all cores, while pip would take one, and
+# without the packages' own tests. What does not compile is for a newer Python, and never imported.
 $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and "ftkit needs Python 3.10 or newer; try: make PYTHON=python3.12")'
 	@echo "Setting up $(VENV) with $$($(PYTHON) --version); torch is large, so the first time takes minutes ..."
 	@$(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -c $(PINS) -e '.[dev]'
-	@$(BIN)/python -m compileall -q ftkit transport
+	@$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check -c $(PINS) -e '.[dev]'
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ $(VENV)/lib ftkit transport || true
 	@touch $(STAMP)
 	@echo "$(VENV) is ready."
 

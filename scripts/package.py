@@ -30,7 +30,8 @@ STEPS = "5"
 def run(*words: object, folder: Path = ROOT, **variables: str) -> str:
     """Run a command without the user's own settings, and return what it has printed; exit if it fails."""
     print("+", *words, flush=True)
-    own = ("FTKIT_", "ETCDCTL_", "PYTHONPATH")  # with a clone on the path, that would be tried instead
+    # With a clone on the path, that would be tried instead; without bytecode, each process compiles torch.
+    own = ("FTKIT_", "ETCDCTL_", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE")
     kept = {k: v for k, v in os.environ.items() if not k.startswith(own)}
     ran = subprocess.run(
         [*map(str, words)], cwd=folder, env=kept | variables, check=False, text=True,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
+import os
 import signal
 import subprocess
 import sys
@@ -18,6 +20,9 @@ from ftkit.etcd.embedded import EtcdServer
 
 # What a shell has started in the background ignores SIGINT, and so would all that the tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# What one of the processes that the tests start has compiled, the next ones need not.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 # A process has one such server, whichever test starts it.
 multiprocessing.set_forkserver_preload(
@@ -38,11 +43,16 @@ def wait_until(condition: Callable[[], Any], timeout_s: float = 15.0, what: str 
 
 def install_apart(folder: Path, *packages: str) -> str:
     """Install packages that do not belong into the environment, without what they require; return where."""
-    words = ["-m", "pip", "install", "--quiet", "--no-deps", "--target", str(folder), *packages]
+    words = ["-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", f"--target={folder}", *packages]
     ran = subprocess.run([sys.executable, *words], check=False, capture_output=True, text=True)
     if ran.returncode:
         pytest.skip(f"no such package for this machine, or no index to take it from: {ran.stderr[-500:]}")
     return str(folder)
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector what is imported by now: to look at all that stops all threads for long."""
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
