@@ -30,6 +30,7 @@ class Group:
         env: dict[str, str],
         args: tuple[str, ...],
         wrap: Callable[..., list[str]] | None = None,
+        loaded: tuple[str, ...] = (),
     ) -> None:
         self.replica_id = replica_id
         self.log = folder / f"{replica_id}-{time.monotonic_ns()}.jsonl"
@@ -40,7 +41,7 @@ class Group:
         self.log.touch()
         self.log.with_suffix(".err").touch()
         if wrap is None:
-            self.process = warm.start([*args], environment, self.log, self.log.with_suffix(".err"))
+            self.process = warm.start([*args], environment, self.log, self.log.with_suffix(".err"), loaded)
             return
         with self.log.open("wb") as out, self.log.with_suffix(".err").open("wb") as err:
             command = wrap(replica_id, sys.executable, *args)
@@ -73,8 +74,10 @@ class Group:
         return self.process.poll() is None
 
     def signal(self, number: signal.Signals) -> float:
+        """Return a time before all that follows: who is woken may take this process's processor at once."""
+        now = time.monotonic()
         self.process.send_signal(number)
-        return time.monotonic()
+        return now
 
     def keeper_pid(self) -> int:
         keepers = keepers_of(self.process.pid)
@@ -96,6 +99,8 @@ class Cluster:
         """For trainers that are started with `inside=True`."""
         self.wrap: Callable[..., list[str]] | None = None
         """Given a replica id and a command: the command that runs it elsewhere."""
+        self.loaded: tuple[str, ...] = ()
+        """Modules beside torch that take long to import: the trainers have them when they start."""
 
     def train_with(self, script: str) -> None:
         """Run this text in place of the usual trainer from now on."""
@@ -107,7 +112,7 @@ class Cluster:
         arguments = (str(self.trainer), "--until", str(self.until), *map(str, args))
         if inside:
             arguments = ("-m", "ftkit.lab.faults.inside", "--orders", str(self.folder), *arguments)
-        group = Group(self.folder, name, env, arguments, self.wrap)
+        group = Group(self.folder, name, env, arguments, self.wrap, self.loaded)
         self.groups.append(group)
         return group
 

@@ -7,6 +7,7 @@ environment while it is loaded is the same for all.
 from __future__ import annotations
 
 import gc
+import importlib
 import itertools
 import json
 import os
@@ -58,11 +59,11 @@ class Child:
 
 
 class Parent:
-    """A process that has loaded torch, seen from the tests."""
+    """A process that has loaded torch, and some more modules, seen from the tests."""
 
-    def __init__(self) -> None:
+    def __init__(self, modules: tuple[str, ...]) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, __file__],
+            [sys.executable, __file__, *modules],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "OMP_NUM_THREADS": "1"},
@@ -94,14 +95,14 @@ class Parent:
 
 
 @cache
-def _parents() -> itertools.cycle[Parent]:
+def _parents(modules: tuple[str, ...]) -> itertools.cycle[Parent]:
     # Two, as those who are forked from one have sets in one order, which in a real job they have not.
-    return itertools.cycle([Parent(), Parent()])
+    return itertools.cycle([Parent(modules), Parent(modules)])
 
 
-def start(words: list[str], env: dict[str, str], out: Path, err: Path) -> Child:
-    """Run a script, or a module after `-m`; its output goes to files."""
-    return next(_parents()).start(words, env, out, err)
+def start(words: list[str], env: dict[str, str], out: Path, err: Path, loaded: tuple[str, ...]) -> Child:
+    """Run a script, or a module after `-m`, with some modules `loaded` already; its output goes to files."""
+    return next(_parents(loaded)).start(words, env, out, err)
 
 
 def _serve(orders: BinaryIO) -> list[str]:
@@ -163,6 +164,8 @@ if __name__ == "__main__":
     import numpy
     import torch._dynamo  # the optimizers load it
 
+    for module in sys.argv[1:]:
+        importlib.import_module(module)
     gc.collect()
     gc.freeze()  # else each child's collector would write to, and so copy, all of this
     with open(0, "rb", buffering=0, closefd=False) as orders:
