@@ -204,8 +204,9 @@ class Epochs:
             if rank.phase is Phase.READY:
                 self._form_once()
             if rank.phase is Phase.OUT:
-                if not self._ask(until):
+                if until is not None and not rank.resumes:  # the ranks have just agreed that it is lost
                     return
+                self._ask(until)
             elif rank.phase is Phase.MEETING:
                 self._meet(can_resume)
             elif rank.phase is Phase.COMPARING and until is None:
@@ -255,8 +256,8 @@ class Epochs:
 
     # -- the phases --------------------------------------------------------------------------------------
 
-    def _ask(self, until: float | None) -> bool:
-        """Ask for an epoch, and wait until one is offered; say no when the time is over."""
+    def _ask(self, until: float | None) -> None:
+        """Ask for an epoch, and wait until one is offered; at `until`, give up the step that is under way."""
         rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
         self.progress.mark(StepPhase.WAITING)
         self.connections.allow_meeting()
@@ -273,7 +274,7 @@ class Epochs:
                 others = offer.records.keys() - {self.settings.replica_id}
                 self._unmet = {name: offer.records[name].rendezvous for name in others}
                 self.record("epoch", members=[seat.replica_id for seat in offer.epoch.seats])
-                return True
+                return
             now = time.monotonic()
             if asked is None:
                 self.record("want")
@@ -281,7 +282,7 @@ class Epochs:
             if asked is None or offer is not None or (unreached and now - asked >= REPROBE_S):
                 asked, unreached = now, self._want(offered)
             if rank.leaving:
-                return True
+                return
             left = (begun + limit if until is None else until) - now
             if left <= 0:
                 if until is None and rank.version == BROKEN:
@@ -291,7 +292,8 @@ class Epochs:
                     )
                 if until is None:
                     raise QuorumTimeout(f"no epoch formed within {limit:g} s: {mailbox.waiting}")
-                return False
+                rank.give_step_up()
+                return
             if now - reported >= REPORT_WAIT_S:
                 reported = now
                 logger.warning("still waiting after %.0f s: %s", now - begun, mailbox.waiting)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from ftkit.lab.faults.orders import Order
-from tests.runtime.cluster import Cluster, Group
+from tests.runtime.cluster import TRAINER, Cluster, Group
 
 MakeCluster = Callable[..., Cluster]
 
@@ -74,6 +74,31 @@ def test_no_rank_begins_a_step_that_its_sibling_does_not_begin(cluster: MakeClus
     assert b[1].process.wait(20) == 1
     assert "trainer-1 is over: rank 0: SIGKILL" in b[1].stderr()
     assert "Traceback" not in b[1].stderr(), "no line of the script is to blame"
+
+
+ONE_IS_IMPATIENT = f"""
+import os, runpy
+from ftkit.runtime import epochs
+
+epochs.SAVE_S = (100.0, 0.0)[int(os.environ["RANK"])]
+runpy.run_path({str(TRAINER)!r}, run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+def test_the_ranks_of_a_group_give_a_step_up_together(cluster: MakeCluster, etcd_url: str) -> None:
+    """An epoch may come when the time to save the step is over for one, and not yet for the other.
+
+    The first would wait in the user's own collective, and the second for the first to enter the epoch.
+    """
+    c = cluster(etcd_url, min_replicas=2)
+    c.train_with(ONE_IS_IMPATIENT)
+    a, b = (start_group(c, name, "--lag-ms", 1, "--period-ms", 200) for name in ("trainer-0", "trainer-1"))
+    c.wait(lambda: all(len(g.commits(0.0, 2)) >= 3 for g in (*a, *b)), "commits", [*a, *b])
+    b[0].signal(signal.SIGUSR2)
+    c.wait(lambda: not any(g.alive for g in b), "one group to die in its backward pass", a)
+    b = start_group(c, "trainer-1", "--lag-ms", 1)
+    c.wait(lambda: all(len(g.commits(b[0].started, 2)) >= 3 for g in (*a, *b)), "commits", [*a, *b], 40)
 
 
 @pytest.mark.slow
