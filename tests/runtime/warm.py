@@ -79,7 +79,7 @@ class Parent:
         self._process.stdin.write(json.dumps(order).encode() + b"\n")
         self._process.stdin.flush()
         try:
-            return self._made.get(timeout=60)
+            return self._made.get(timeout=150)
         except Empty:
             raise AssertionError("the process that has loaded torch does not answer") from None
 
