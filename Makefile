@@ -36,7 +36,8 @@ $(STAMP): pyproject.toml constraints.txt
 	@echo "Setting up $(VENV) with $$($(PYTHON) --version); torch is large, so the first time takes minutes ..."
 	@$(PYTHON) -m venv $(VENV)
 	@$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check -c $(PINS) -e '.[dev]'
-	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ $(VENV)/lib ftkit transport || true
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ $(VENV)/lib || true
+	@$(BIN)/python -m compileall -q ftkit transport
 	@touch $(STAMP)
 	@echo "$(VENV) is ready."
 

@@ -102,7 +102,7 @@ def test_of_two_sides_that_both_reach_etcd_one_commits(
 
 
 def ballot_waits(machines: Machines, host: str, peer: str) -> bool:
-    """Say whether something that a peer has sent lies unread on a machine, as its keeper's words do, too."""
+    """Say whether something that a peer has sent lies unread on a machine; a keeper's words do not count."""
     ask = ("ss", "--tcp", "--numeric", "--no-header", "state", "established", "dst", machines.address(peer))
     table = subprocess.run(machines.command(host, *ask), capture_output=True, check=True)
     return any(int(line.split()[0]) > 0 for line in table.stdout.splitlines())
