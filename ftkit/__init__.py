@@ -11,28 +11,28 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ftkit.algorithms.amp import GradScaler
     from ftkit.algorithms.clip import clip_grad_norm_
-    from ftkit.algorithms.data import DataLoader, DistributedSampler
     from ftkit.algorithms.ddp import DistributedDataParallel
-    from ftkit.algorithms.diloco import DiLoCo
     from ftkit.algorithms.gather import all_gather
     from ftkit.algorithms.gradients import average_gradients
     from ftkit.algorithms.hsdp import fully_shard, replicate
-    from ftkit.algorithms.local_sgd import LocalSGD
     from ftkit.algorithms.optimizer import Optimizer
+    from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
     from ftkit.groups.gloo import ProcessGroupGloo
     from ftkit.groups.nccl import ProcessGroupNCCL
+    from ftkit.local.diloco import DiLoCo
+    from ftkit.local.local_sgd import LocalSGD
     from ftkit.manager import Manager
 
 _HOMES = {
-    "DataLoader": "ftkit.algorithms.data",
-    "DiLoCo": "ftkit.algorithms.diloco",
+    "DataLoader": "ftkit.data.loader",
+    "DiLoCo": "ftkit.local.diloco",
     "DistributedDataParallel": "ftkit.algorithms.ddp",
-    "DistributedSampler": "ftkit.algorithms.data",
+    "DistributedSampler": "ftkit.data.loader",
     "FtkitError": "ftkit.errors",
     "GradScaler": "ftkit.algorithms.amp",
     "Left": "ftkit.errors",
-    "LocalSGD": "ftkit.algorithms.local_sgd",
+    "LocalSGD": "ftkit.local.local_sgd",
     "Manager": "ftkit.manager",
     "Optimizer": "ftkit.algorithms.optimizer",
     "ProcessGroupGloo": "ftkit.groups.gloo",

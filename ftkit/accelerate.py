@@ -19,9 +19,9 @@ from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.state import GradientState, PartialState
 from accelerate.utils import DistributedType, recursively_apply, send_to_device
 
-from ftkit.algorithms import numbers
-from ftkit.algorithms.prepared import Prepared, PreparedLoader, place_of, place_to_save
 from ftkit.errors import ConfigError
+from ftkit.frameworks import numbers
+from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_of, place_to_save
 from ftkit.manager import Manager
 
 __all__ = ["Accelerator"]

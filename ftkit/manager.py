@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from ftkit.config import Settings
-from ftkit.config_values import WILDCARDS
+from ftkit.config.values import WILDCARDS
 from ftkit.core.model import Version
 from ftkit.errors import (
     AlreadyFinished,
@@ -59,7 +59,7 @@ from transport import DistributedTransport, HTTPTransport, Transport
 if TYPE_CHECKING:
     from typing_extensions import Unpack  # in `typing` from Python 3.11 on
 
-    from ftkit.config_types import SettingArguments
+    from ftkit.config.arguments import SettingArguments
 
 logger = logging.getLogger(__name__)
 

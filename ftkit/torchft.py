@@ -21,13 +21,13 @@ from torch.utils.data.distributed import DistributedSampler as TorchSampler
 
 from ftkit import manager as ours
 from ftkit.algorithms import ddp, optimizer
-from ftkit.algorithms.diloco import DiLoCo
-from ftkit.algorithms.local_sgd import LocalSGD
 from ftkit.errors import ConfigError
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.groups.quantized import Quantize
+from ftkit.local.diloco import DiLoCo
+from ftkit.local.local_sgd import LocalSGD
 from ftkit.runtime.collectives import Collective
 from ftkit.runtime.peers import Peers
 from ftkit.runtime.state import Load, Save

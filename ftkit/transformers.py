@@ -22,13 +22,13 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import TrainOutput, get_last_checkpoint
 
-from ftkit.algorithms.batches import Batches, deal
 from ftkit.algorithms.hsdp import replicate
-from ftkit.algorithms.numbers import average_statistics
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.algorithms.prepared import refuse_ranks
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, Overtaken
+from ftkit.frameworks.batches import Batches, deal
+from ftkit.frameworks.numbers import average_statistics
+from ftkit.frameworks.prepared import refuse_ranks
 from ftkit.manager import Manager
 
 __all__ = ["FtkitCallback"]

@@ -12,7 +12,7 @@ import pytest
 
 from ftkit import config
 from ftkit.config import FIELDS, Settings, add_arguments, as_variables, child_environment
-from ftkit.config_types import SettingArguments
+from ftkit.config.arguments import SettingArguments
 from ftkit.errors import ConfigError
 
 

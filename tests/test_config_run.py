@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from ftkit.config_run import run_of
+from ftkit.config.run import run_of
 from ftkit.core.model import Run
 
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "3"}

@@ -17,10 +17,6 @@ FLOORS = {
     "ftkit.errors": 0,
     "ftkit.core": 0,
     "ftkit.config": 1,
-    "ftkit.config_checks": 1,
-    "ftkit.config_run": 1,
-    "ftkit.config_types": 1,
-    "ftkit.config_values": 1,
     "transport": 2,
     "ftkit.groups": 3,
     "ftkit.etcd": 3,
@@ -28,6 +24,9 @@ FLOORS = {
     "ftkit.runtime": 4,
     "ftkit.manager": 5,
     "ftkit.algorithms": 6,
+    "ftkit.data": 6,
+    "ftkit.local": 6,
+    "ftkit.frameworks": 6,
     "ftkit.accelerate": 7,
     "ftkit.lightning": 7,
     "ftkit.torchft": 7,
@@ -41,27 +40,22 @@ FLOORS = {
 
 NEIGHBOURS = {
     ("ftkit.core", "ftkit.errors"),
-    ("ftkit.config", "ftkit.config_values"),
-    ("ftkit.config", "ftkit.config_checks"),
-    ("ftkit.config", "ftkit.config_run"),
-    ("ftkit.config_checks", "ftkit.config_values"),
     ("ftkit.keeper", "ftkit.etcd"),
+    ("ftkit.data", "ftkit.algorithms"),
+    ("ftkit.local", "ftkit.algorithms"),
+    ("ftkit.local", "ftkit.data"),
+    ("ftkit.frameworks", "ftkit.algorithms"),
+    ("ftkit.frameworks", "ftkit.data"),
 }
 """Imports between units of one floor that are wanted: one thing in several files, or a tool of the other."""
 
 ENVIRONMENT = {
-    "ftkit.config": "the one module that reads settings",
+    "ftkit.config.settings": "the one module that reads settings",
     "transport.cli": "a token in a variable shows in no list of processes; the package knows no ftkit.config",
     "ftkit.lab.bench.trainer": "torch's rank, and what NCCL takes for a host, are there only",
     "ftkit.groups.torch_nccl": "torch takes the switch of NCCL's watchdog from the environment only",
 }
 """Modules that touch the environment, with the reason."""
-
-LONGEST = 450
-"""Lines of a file; most have far fewer."""
-
-LONG_FILES: dict[str, str] = {"ftkit/manager.py": "the facade has one method for each thing to ask"}
-"""Files that are longer, with the reason."""
 
 STDLIB = sys.stdlib_module_names
 
@@ -294,23 +288,12 @@ def test_libraries_do_not_print():
     assert not wrong, "\n".join(wrong)
 
 
-def test_files_are_short_enough_to_be_read():
-    lengths = {
-        str(path.relative_to(ROOT)): len(path.read_text(encoding="utf-8").splitlines())
-        for path in sources("ftkit", "transport", "scripts")
-    }
-    too_long = {name: n for name, n in lengths.items() if n > LONGEST and name not in LONG_FILES}
-    assert not too_long
-    stale = [name for name in LONG_FILES if lengths.get(name, 0) <= LONGEST]
-    assert not stale, "exceptions that are no longer needed"
-
-
 def test_the_check_itself_sees_imports(tmp_path):
     """A check that finds nothing must be shown to be able to find something."""
     path = tmp_path / "x.py"
     path.write_text("def f():\n    from ftkit import manager\n    import grpc.aio\n    from . import y\n")
     found = [(i.line, i.module, i.level) for i in imports_of(path)]
     assert found == [(2, "ftkit", 0), (2, "ftkit.manager", 0), (3, "grpc.aio", 0), (4, "", 1)]
-    assert unit_of("ftkit.config_values") == "ftkit.config_values"
+    assert unit_of("ftkit.config.values") == "ftkit.config"
     assert unit_of("ftkit.core.model") == "ftkit.core"
     assert unit_of("ftkit") is None

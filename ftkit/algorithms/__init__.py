@@ -1,1 +1,1 @@
-"""Training on top of the manager: averaged gradients, the optimizer's step, exactly-once data."""
+"""Average gradients and step optimizers: DDP, HSDP, mixed precision, clipping and gathering."""

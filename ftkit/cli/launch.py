@@ -32,7 +32,7 @@ from ftkit.config import (
     child_environment,
 )
 from ftkit.config import add_arguments as add_settings
-from ftkit.config_values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
+from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd
 from ftkit.launcher.group import EARLY_RESTARTS

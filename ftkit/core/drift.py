@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from ftkit.core.heal_plan import Plan
 from ftkit.core.model import Epoch
-from ftkit.core.plan import Plan
 
 
 class Held(NamedTuple):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from ftkit.core import events as ev
 from ftkit.core.model import Epoch, Policy, Version
-from ftkit.core.planned import follow
+from ftkit.core.planned_change import follow
 from ftkit.core.quorum import Wait, decide, epoch_id
 from ftkit.core.seen import Seen
 

@@ -14,9 +14,9 @@ from enum import Enum
 
 from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
 from ftkit.core.events import Want
+from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.loop import Loop
 from ftkit.core.model import BROKEN, FRESH, Epoch, Version, newest_epochs
-from ftkit.core.plan import Plan, plan
 from ftkit.core.vote import ballot, tally
 
 LEAVE_S = 1.0

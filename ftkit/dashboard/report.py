@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import msgspec
 
+from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Epoch, Policy, Seat, Version
-from ftkit.core.plan import Plan, plan
 from ftkit.core.quorum import Propose, View, decide, is_live, standing_ticket
 from ftkit.dashboard.job import Job
 from ftkit.etcd.keys import Stats

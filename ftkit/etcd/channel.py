@@ -16,7 +16,7 @@ from typing import Any
 
 import tenacity
 
-from ftkit.config_values import USUAL_PLACE
+from ftkit.config.values import USUAL_PLACE
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable
 from ftkit.etcd.compat import load_etcd3
 from ftkit.etcd.settings import EtcdSettings

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ftkit.config_values import DEFAULT_PORT
+from ftkit.config.values import DEFAULT_PORT
 from ftkit.errors import EtcdUnavailable
 from ftkit.etcd.ports import is_free
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from ftkit.config import LAUNCH_NEWS
-from ftkit.config_run import LAUNCH_TIME
+from ftkit.config.run import LAUNCH_TIME
 from ftkit.etcd.ports import free_port
 from ftkit.launcher.group import Act, Effect, GroupMachine, Phase
 from ftkit.launcher.guardian import Guardian

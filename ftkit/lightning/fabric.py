@@ -23,10 +23,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from ftkit.algorithms.clip import clip_grad_norm_
 from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
-from ftkit.algorithms.numbers import reduce, tell
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.optimizer_state import load_optimizer_state
-from ftkit.algorithms.prepared import Prepared, place_of, place_to_save
+from ftkit.frameworks.numbers import reduce, tell
+from ftkit.frameworks.prepared import Prepared, place_of, place_to_save
 from ftkit.lightning import first_of
 from ftkit.lightning.place import tell_rank, warn_of_idle
 from ftkit.lightning.ranks import (

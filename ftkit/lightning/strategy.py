@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 
-from ftkit.algorithms.batches import Batches, DealtBatches, deal
 from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import replicate
-from ftkit.algorithms.numbers import average_statistics, gather, reduce
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.optimizer_state import ScheduleBefore
-from ftkit.algorithms.prepared import place_of, place_to_save, refuse_ranks
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
+from ftkit.frameworks.batches import Batches, DealtBatches, deal
+from ftkit.frameworks.numbers import average_statistics, gather, reduce
+from ftkit.frameworks.prepared import place_of, place_to_save, refuse_ranks
 from ftkit.lightning import past
 from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.place import begin_versions, refuse_finders, tell_rank, warn_of_idle

@@ -17,7 +17,7 @@ import torch
 from torch.distributed import Work
 
 from ftkit.config import Settings
-from ftkit.config_values import WILDCARDS
+from ftkit.config.values import WILDCARDS
 from ftkit.core.model import Epoch, Record
 from ftkit.core.plane import Plane, plane_of
 from ftkit.errors import Aborted, GroupError

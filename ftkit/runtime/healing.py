@@ -1,7 +1,7 @@
 """Bring the members that are behind to the state of the epoch, at a step boundary.
 
 Sources serve their live tensors while they wait here; a member that heals receives in place, and serves what
-it has to the others that heal, from tensors that stay as they are until all have met. `ftkit.core.plan`
+it has to the others that heal, from tensors that stay as they are until all have met. `ftkit.core.heal_plan`
 decides who serves and who fetches, the transport moves the bytes, and this says when all may go on.
 """
 
@@ -16,8 +16,8 @@ from functools import partial
 
 from ftkit.config import Settings
 from ftkit.core.drift import digest_of
+from ftkit.core.heal_plan import Plan
 from ftkit.core.model import FRESH, Record, Version
-from ftkit.core.plan import Plan
 from ftkit.core.rank import Rank
 from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch
 from ftkit.runtime.connections import Connections, first_line

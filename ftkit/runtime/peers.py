@@ -33,7 +33,7 @@ _HOURS_S = 1e6
 
 
 class Peers:
-    """What the round thread (`ftkit.runtime.round_thread`) does together with the other members."""
+    """What the round thread (`ftkit.local.round_thread`) does together with the other members."""
 
     def __init__(self, step: TrainingStep, state: StateRegistry, join_job: Callable[[], None]) -> None:
         """`join_job` makes this group a member of the job, once."""

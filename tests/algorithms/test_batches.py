@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler, TensorDataset
 
 import ftkit
-from ftkit.algorithms.batches import DealtBatches, OwnBatches, SharedBatches, deal
-from ftkit.algorithms.prepared import Prepared
+from ftkit.frameworks.batches import DealtBatches, OwnBatches, SharedBatches, deal
+from ftkit.frameworks.prepared import Prepared
 
 
 class Stream(IterableDataset[int]):

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftkit.algorithms.cursor import Cursor
-from ftkit.algorithms.stream import Part, Stream, StreamPosition
+from ftkit.data.cursor import Cursor
+from ftkit.data.stream import Part, Stream, StreamPosition
 from ftkit.errors import ConfigError, JobMismatch
 
 from .scripted import ScriptedManager, World

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader as TorchDataLoader
 from torch.utils.data import IterableDataset
 
 import ftkit
-from ftkit.algorithms.data import DataLoader, DistributedSampler
+from ftkit.data.loader import DataLoader, DistributedSampler
 from ftkit.errors import ConfigError, FtkitError
 
 from .scripted import ScriptedManager, World
@@ -217,7 +217,7 @@ KILLED = """
     import os, sys, time
     sys.path.insert(0, sys.argv[1])
     from scripted import World
-    from ftkit.algorithms.data import DataLoader
+    from ftkit.data.loader import DataLoader
 
     class Slow:
         def __len__(self): return 100

@@ -14,8 +14,8 @@ from torch import nn
 
 import ftkit
 from ftkit.errors import ConfigError, FtkitError, GroupError, Left
-from ftkit.runtime import round_thread
-from ftkit.runtime.handover import State
+from ftkit.local import round_thread
+from ftkit.local.handover import State
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 from tests.algorithms.local_reference import Parts, train
 

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from ftkit.algorithms.fragments import Schedule, cut, fragments_of
 from ftkit.errors import ConfigError
+from ftkit.local.fragments import Schedule, cut, fragments_of
 
 
 @given(st.integers(1, 200), st.integers(1, 12))

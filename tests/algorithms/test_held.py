@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftkit.algorithms.dealer import Dealer, Dealt
-from ftkit.algorithms.held import Deal, Report
-from ftkit.algorithms.stream import Stream, StreamPosition, cut_spans, num_positions
+from ftkit.data.dealer import Dealer, Dealt
+from ftkit.data.held import Deal, Report
+from ftkit.data.stream import Stream, StreamPosition, cut_spans, num_positions
 from ftkit.errors import JobMismatch
 
 events = st.lists(

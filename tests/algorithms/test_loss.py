@@ -9,8 +9,8 @@ from types import ModuleType
 import pytest
 import torch
 
-from ftkit.algorithms.fragments import fragments_of
-from ftkit.algorithms.outer import GlobalParameters, Nesterov
+from ftkit.local.fragments import fragments_of
+from ftkit.local.outer import GlobalParameters, Nesterov
 
 MEMBERS, BATCH, STEPS, SYNC_EVERY = 3, 8, 240, 10
 

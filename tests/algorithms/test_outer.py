@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import nn
 
-from ftkit.algorithms.fragments import Schedule, fragments_of
-from ftkit.algorithms.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.errors import ConfigError, FtkitError
+from ftkit.local.fragments import Schedule, fragments_of
+from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from tests.algorithms.local_reference import Parts, train
 
 

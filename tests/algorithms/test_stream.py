@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftkit.algorithms.stream import Draw, Part, Span, Stream, StreamPosition
+from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition
 from ftkit.errors import ConfigError
 
 

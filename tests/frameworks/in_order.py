@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from torch.utils.data import Sampler
 
-from ftkit.algorithms.stream import Stream
 from ftkit.config import lightning_seed
+from ftkit.data.stream import Stream
 
 
 class InOrder(Sampler[int]):

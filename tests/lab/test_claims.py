@@ -2,7 +2,7 @@
 
 import pytest
 
-from ftkit.algorithms.stream import Stream
+from ftkit.data.stream import Stream
 from ftkit.lab.demo.recovery import Incident, measure
 from ftkit.lab.demo.report import Claim, proven, recovered
 from ftkit.lab.history import History

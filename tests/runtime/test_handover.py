@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from ftkit.runtime.handover import Handover, State
+from ftkit.local.handover import Handover, State
 
 DEADLINE_S = 60.0
 

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from ftkit.config import Settings
+from ftkit.core.heal_plan import plan
 from ftkit.core.model import FRESH, Epoch, Record, Seat, Version
-from ftkit.core.plan import plan
 from ftkit.core.rank import Rank
 from ftkit.runtime.connections import Connections
 from ftkit.runtime.healing import Healer

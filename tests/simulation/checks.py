@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from simulation.world import Violation
 
+from ftkit.core.heal_plan import Plan
 from ftkit.core.model import BROKEN, FRESH, Epoch, Version
-from ftkit.core.plan import Plan
 
 if TYPE_CHECKING:
     from simulation.replica import Job

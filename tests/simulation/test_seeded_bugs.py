@@ -26,7 +26,7 @@ from simulation.run import (
     run,
 )
 
-from ftkit.core import drift, machine, plan, proposing, quorum, rank, seen, vote
+from ftkit.core import drift, heal_plan, machine, proposing, quorum, rank, seen, vote
 from ftkit.core import events as ev
 from ftkit.core.loop import Loop
 from ftkit.core.machine import Member
@@ -121,7 +121,7 @@ def compare_versions_by_step(patch: pytest.MonkeyPatch) -> None:
 
     def by_step(
         epoch: Epoch, replica_id: str, *, versions: Sequence[Version], init_sync: bool = True
-    ) -> plan.Plan:
+    ) -> heal_plan.Plan:
         level = max(v.epoch for v in versions)
         flat = [Version(level, v.step) for v in versions]
         made = original(epoch, replica_id, versions=flat, init_sync=init_sync)
@@ -159,7 +159,7 @@ def a_question_is_asked_again_though_others_are_elsewhere(patch: pytest.MonkeyPa
     """They have had the answer, and would not hear it in their next step."""
     original = Rank.met
 
-    def met(self: Rank, greetings: Sequence[int]) -> plan.Plan:
+    def met(self: Rank, greetings: Sequence[int]) -> heal_plan.Plan:
         found = original(self, greetings)
         self.all_ask = True
         return found
@@ -205,7 +205,7 @@ def a_step_is_saved_although_somebody_has_to_heal(patch: pytest.MonkeyPatch) -> 
     """Some go on with the gradients of their step, others wait for a state."""
     original = Rank.met
 
-    def met(self: Rank, greetings: Sequence[int]) -> plan.Plan:
+    def met(self: Rank, greetings: Sequence[int]) -> heal_plan.Plan:
         resumes, made = self.resumes, original(self, greetings)
         if resumes:
             self.resumes, self.phase = True, Phase.COMPUTING

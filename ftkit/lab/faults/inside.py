@@ -30,7 +30,7 @@ from ftkit.config import Settings
 from ftkit.keeper.progress import StepPhase
 from ftkit.lab.faults.orders import PHASES, Order, Orders
 from ftkit.lab.journal import write
-from ftkit.runtime.handover import Handover
+from ftkit.local.handover import Handover
 from ftkit.runtime.progress import ProgressReporter
 from ftkit.runtime.telemetry import Timeline
 

@@ -82,7 +82,7 @@ def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) 
 
 def _trained_on(place: DataPlace) -> list[int]:
     """Return the samples that come before a place in the stream, but for the holes in it."""
-    from ftkit.algorithms.stream import Stream  # imports torch: only when there is something to compare
+    from ftkit.data.stream import Stream  # imports torch: only when there is something to compare
 
     ends = [0, *(at for hole in place.holes for at in hole), place.position]
     spans = zip(ends[::2], ends[1::2], strict=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import nn
 
-from ftkit.algorithms.diloco import DiLoCo, InnerOptimizers
+from ftkit.local.diloco import DiLoCo, InnerOptimizers
 from ftkit.manager import Manager
 
 

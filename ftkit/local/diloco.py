@@ -17,17 +17,17 @@ from typing import Any
 import torch
 from torch import nn
 
-from ftkit.algorithms.dealer import Dealer
-from ftkit.algorithms.fragments import Schedule, fragments_of
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.optimizer import Scheduler, step_schedule
-from ftkit.algorithms.outer import GivenOptimizer, GlobalParameters, Nesterov
-from ftkit.algorithms.rounds import FragmentRound, Place
+from ftkit.data.dealer import Dealer
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
+from ftkit.local.fragments import Schedule, fragments_of
+from ftkit.local.handover import Handover, State
+from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
+from ftkit.local.round_thread import RoundThread
+from ftkit.local.rounds import FragmentRound, Place
 from ftkit.manager import Manager
-from ftkit.runtime.handover import Handover, State
-from ftkit.runtime.round_thread import RoundThread
 from ftkit.runtime.state import can_be_sent, reshard
 
 logger = logging.getLogger(__name__)

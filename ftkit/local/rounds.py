@@ -15,13 +15,13 @@ from typing import Any
 import torch
 import xxhash
 
-from ftkit.algorithms.dealer import Dealer, Dealt
-from ftkit.algorithms.fragments import Schedule
-from ftkit.algorithms.held import Report
-from ftkit.algorithms.outer import GlobalParameters
 from ftkit.core.model import Version
+from ftkit.data.dealer import Dealer, Dealt
+from ftkit.data.held import Report
 from ftkit.errors import FtkitError
 from ftkit.groups.quantized import Codec
+from ftkit.local.fragments import Schedule
+from ftkit.local.outer import GlobalParameters
 from ftkit.runtime.peers import Peers
 
 
@@ -47,7 +47,7 @@ class Place:
 
 
 class FragmentRound:
-    """The averaging of one fragment after the other; see `ftkit.runtime.round_thread.Round`."""
+    """The averaging of one fragment after the other; see `ftkit.local.round_thread.Round`."""
 
     def __init__(
         self,

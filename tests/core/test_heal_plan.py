@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftkit.core.heal_plan import plan
 from ftkit.core.model import BROKEN, FRESH, Epoch, Seat, Version
-from ftkit.core.plan import plan
 
 
 def epoch(**versions: Version) -> Epoch:

@@ -15,10 +15,10 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ftkit import config_run
-from ftkit import config_values as values
-from ftkit.config_checks import clashes
-from ftkit.config_values import Reader
+from ftkit.config import values
+from ftkit.config.checks import clashes
+from ftkit.config.run import run_of
+from ftkit.config.values import Reader
 from ftkit.core.model import Policy, Run
 from ftkit.errors import ConfigError
 
@@ -325,7 +325,7 @@ def restart_count() -> int:
 
 def own_run(run_id: str | None) -> Run:
     """Return the run of the job that this process belongs to, as far as its launcher says."""
-    return config_run.run_of(os.environ, run_id)
+    return run_of(os.environ, run_id)
 
 
 def launch_news() -> tuple[str, str]:

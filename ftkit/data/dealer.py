@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ftkit.algorithms.held import Deal, Report
-from ftkit.algorithms.stream import Draw, Span, Stream, StreamPosition, cut_spans, mixed, num_positions
+from ftkit.data.held import Deal, Report
+from ftkit.data.stream import Draw, Span, Stream, StreamPosition, cut_spans, mixed, num_positions
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
 _ENDLESS = 2**62

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ftkit.algorithms.stream import Span, StreamPosition, cut_spans, num_positions
+from ftkit.data.stream import Span, StreamPosition, cut_spans, num_positions
 
 
 class Report(NamedTuple):

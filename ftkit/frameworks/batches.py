@@ -13,8 +13,8 @@ from typing import Any, TypeAlias, cast
 
 from torch.utils import data as torch_data
 
-from ftkit.algorithms.data import DataLoader
 from ftkit.config import lightning_seed
+from ftkit.data.loader import DataLoader
 from ftkit.manager import Manager
 
 logger = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ import pytest
 
 from ftkit.core import events as ev
 from ftkit.core.model import FRESH, Abort, Departed, Epoch, Policy, Seat, Ticket, Version
-from ftkit.core.planned import PAUSE_S, UNSEEN_S, follow
+from ftkit.core.planned_change import PAUSE_S, UNSEEN_S, follow
 from ftkit.core.quorum import Propose, View, Wait, decide
 from tests.core.talk import POLICY, Talk, none_of, only, record, ticket
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftkit.algorithms.stream import Draw, Part, Span, Stream, StreamPosition, least_of
+from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ftkit.config_values import WILDCARDS, write
+from ftkit.config.values import WILDCARDS, write
 
 _ORDERED = (
     ("outage_grace", "takeover_after", True, "a member cut off must stop before the others replace it"),

@@ -17,7 +17,7 @@ from typing import Generic, Protocol, TypeVar
 
 from ftkit.core.model import Version
 from ftkit.errors import AlreadyFinished, FtkitError, GroupError, Left
-from ftkit.runtime.handover import Handover, Request, State
+from ftkit.local.handover import Handover, Request, State
 from ftkit.runtime.peers import Peers
 
 logger = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ftkit.algorithms.prepared import place_of
+from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager
 
 

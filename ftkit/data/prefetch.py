@@ -20,8 +20,8 @@ from typing import Any, Protocol
 import torch
 from torch.utils import data as torch_data
 
-from ftkit.algorithms.stream import Part, Stream, mixed
 from ftkit.algorithms.torch_inside import stop_workers
+from ftkit.data.stream import Part, Stream, mixed
 
 logger = logging.getLogger(__name__)
 

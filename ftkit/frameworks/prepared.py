@@ -16,12 +16,12 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.amp import GradScaler
-from ftkit.algorithms.batches import DealtBatches, deal
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.optimizer_state import ScheduleBefore
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, Overtaken
+from ftkit.frameworks.batches import DealtBatches, deal
 from ftkit.manager import Manager
 
 

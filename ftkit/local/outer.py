@@ -22,7 +22,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from ftkit.algorithms.fragments import Fragment
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.optimizer_state import (
     load_optimizer_state,
@@ -30,6 +29,7 @@ from ftkit.algorithms.optimizer_state import (
     needs_closure,
 )
 from ftkit.errors import ConfigError, FtkitError
+from ftkit.local.fragments import Fragment
 
 _SLICE = 2**18
 """Elements that are worked on at a time, so that they stay in the cache."""

@@ -14,10 +14,10 @@ from typing import Any
 from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import IterableDataset, default_collate
 
-from ftkit.algorithms.cursor import Cursor
-from ftkit.algorithms.dealer import Dealer
-from ftkit.algorithms.prefetch import MapDataset, Prefetcher
-from ftkit.algorithms.stream import Draw, Part, Stream
+from ftkit.data.cursor import Cursor
+from ftkit.data.dealer import Dealer
+from ftkit.data.prefetch import MapDataset, Prefetcher
+from ftkit.data.stream import Draw, Part, Stream
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager
 

@@ -1,0 +1,1 @@
+"""Code that the adapters for Lightning, Fabric, Accelerate and transformers share."""

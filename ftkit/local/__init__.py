@@ -1,0 +1,1 @@
+"""Local training (DiLoCo and LocalSGD): replicas synchronize once per round instead of in every step."""
