@@ -22,7 +22,7 @@ from accelerate.utils import DistributedType, recursively_apply, send_to_device
 from ftkit.errors import ConfigError
 from ftkit.frameworks import numbers
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_of, place_to_save
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 __all__ = ["Accelerator"]
 
@@ -55,7 +55,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
             self.scaler = self._prepared.scaler(scaler)
         self._trackers_wanted: tuple[Any, Any] | None = None
         self._take_place()
-        self.manager.on_epoch(self._take_place)
+        engine_of(self.manager).on_epoch(self._take_place)
 
     @property
     def manager(self) -> Manager:
@@ -82,7 +82,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def is_main_process(self) -> bool:
         """Whether this replica prints, logs and saves: not while the others have gone on without it."""
         own = self.__dict__.get("_prepared")  # Accelerate asks while it is being made
-        return bool(super().is_main_process) and not (own is not None and own.manager.is_left_out())
+        return bool(super().is_main_process) and not (
+            own is not None and engine_of(own.manager).is_left_out()
+        )
 
     # -- what is prepared --------------------------------------------------------------------------------
 
@@ -128,7 +130,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     def save_state(self, output_dir: Any = None, **more: Any) -> Any:
         """Write a checkpoint; one with an automatic name is written by one replica, under the next number."""
-        if self.manager.is_left_out():
+        if engine_of(self.manager).is_left_out():
             return None  # what it has is old
         self._take_place(saves=True)
         names = self.project_configuration

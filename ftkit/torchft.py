@@ -29,7 +29,6 @@ from ftkit.groups.quantized import Quantize
 from ftkit.local.diloco import DiLoCo
 from ftkit.local.local_sgd import LocalSGD
 from ftkit.runtime.collectives import Collective
-from ftkit.runtime.peers import Peers
 from ftkit.runtime.state import Load, Save
 
 __all__ = [
@@ -157,6 +156,7 @@ class Manager(ours.Manager):
         if getattr(mode, "name", mode) == WorldSizeMode.FIXED_WITH_SPARES.name:
             settings["max_replicas"] = first[3] if len(first) > 3 else settings["min_replicas"]
         super().__init__(*first, **settings)
+        self._engine.replaces_device_group = True  # torchft's scripts pass NCCL to local training, too
 
     def allreduce(
         self,
@@ -184,17 +184,8 @@ class Manager(ours.Manager):
 
     def set_state_dict_fns(self, load_state_dict: Load, state_dict: Save) -> None:
         """Add a part to the state that a joiner receives."""
-        name = "set_state_dict_fns" if "user" in self._state.names else "user"
+        name = "set_state_dict_fns" if "user" in self._engine.state.names else "user"
         self.register_state_dict_fn(name, load_state_dict, state_dict)
-
-    def train_locally(self, dealer: object = None) -> Peers:
-        """Average in host memory, for `LocalSGD` and `DiLoCo`: over gloo, though the script may say NCCL."""
-        given = self._connections.data
-        if not given.takes_host_tensors:
-            logger.info("local training averages over gloo, not over %s", type(given).__name__)
-            self._connections.data = self._default_group()
-            given.close()
-        return super().train_locally(dealer)
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave the job in order."""

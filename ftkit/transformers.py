@@ -29,7 +29,7 @@ from ftkit.errors import ConfigError, Overtaken
 from ftkit.frameworks.batches import Batches, deal
 from ftkit.frameworks.numbers import average_statistics
 from ftkit.frameworks.prepared import refuse_ranks
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 __all__ = ["FtkitCallback"]
 
@@ -118,7 +118,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
                 return training_step(*args, **kwargs)
 
         def evaluate_alike(*args: Any, **kwargs: Any) -> Any:
-            if self.manager is not None and trainer.is_in_train and not self.manager.is_left_out():
+            if self.manager is not None and trainer.is_in_train and not engine_of(self.manager).is_left_out():
                 average_statistics(self.manager, trainer.model)
             return evaluate(*args, **kwargs)
 
@@ -190,7 +190,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         """Meet the other replicas between two steps: if the one that writes is lost, another one does."""
         if self.manager is None:
             return numbers
-        if not self.manager.is_left_out():  # else they are elsewhere, and the next step brings their state
+        # An excluded replica cannot ask its peers; the next step brings their state.
+        if not engine_of(self.manager).is_left_out():
             numbers = self.manager.average_metrics(numbers, weight=weight)
         self._choose_writer()
         return numbers
@@ -198,7 +199,9 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     def _choose_writer(self) -> None:
         manager, state = self.manager, self._trainer.state
         assert manager is not None, "training has begun"
-        state.is_world_process_zero = not manager.is_left_out() and manager.participating_rank() == 0
+        state.is_world_process_zero = (
+            not engine_of(manager).is_left_out() and manager.participating_rank() == 0
+        )
         state.is_local_process_zero = state.is_world_process_zero  # who prints; else all on a machine would
 
     # -- a step ----------------------------------------------------------------------------------------

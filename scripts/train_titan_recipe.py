@@ -25,6 +25,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.functional import scaled_dot_product_attention
 
 import ftkit
+from ftkit.manager import engine_of
 
 if not torch.cuda.is_available():  # torchtitan takes a GPU for granted; read by the modules below
     titan_device.device_type = "cpu"
@@ -65,7 +66,7 @@ class Engine(training_engine.TrainingEngine):
         for number, part in enumerate(part for part in parts if part is not None):
             manager.register_state_dict_fn(f"titan{number}", part.load_state_dict, part.state_dict)
         for optimizer in optim.optimizers:
-            manager.declare_optimizer(optimizer)
+            engine_of(manager).declare_optimizer(optimizer)
         optim.gradient_clipper = SimpleNamespace(clip_grad_norm_=lambda *_, **__: self.norm)  # see below
 
     def forward_backward(self, **batches: Any) -> Any:

@@ -22,6 +22,7 @@ FLOORS = {
     "ftkit.etcd": 3,
     "ftkit.keeper": 3,
     "ftkit.runtime": 4,
+    "ftkit.compat": 4,
     "ftkit.manager": 5,
     "ftkit.algorithms": 6,
     "ftkit.data": 6,

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.torch_inside import scale_all
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 
 def clip_grad_norm_(
@@ -38,7 +38,7 @@ def clip_grad_norm_(
     """
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
     pipeline = None if stages is None else stages.get_group()
-    for replica in manager.passes.replicas:
+    for replica in engine_of(manager).passes.replicas:
         if not (parameters and replica.parameters.isdisjoint(parameters)):  # a stage may have none to clip
             replica.average_what_is_owed()
             pipeline = pipeline or replica.pipeline

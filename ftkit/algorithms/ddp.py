@@ -18,7 +18,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import move_inputs
 from ftkit.errors import ConfigError
 from ftkit.groups.quantized import Quantize, codec_of
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 _HEALS = "healing keeps the replicas equal"
 
@@ -87,7 +87,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             by_wrapper=True,
         )
         self._replica.watch(self)
-        manager.declare_model(module, sent=self._replica.sent)
+        engine_of(manager).declare_model(module, sent=self._replica.sent)
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to this process: a copy, such as a mean of the weights, trains nothing."""

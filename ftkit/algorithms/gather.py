@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 _KIND_BITS = 32
 """Members tell each other as one number how many rows they have and, in its lowest bits, of what kind."""
@@ -52,33 +52,34 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         ConfigError: the replica groups divide the model in different ways, as those of different sizes do.
         FtkitError: the replicas gather different things: another dtype, or rows of another shape.
     """
-    counts = manager.share() > 0 and not manager.passes.stands_in
-    if manager.cuts_differ():
+    engine = engine_of(manager)
+    counts = engine.share() > 0 and not engine.passes.stands_in
+    if engine.cuts_differ():
         raise ConfigError("all_gather needs replica groups that all have the same number of ranks")
     found = Gathered(x, slice(0, len(x))) if counts else Gathered(x[:0], slice(0, 0))
     if mesh is not None:
         found = _gather_in_group(found.rows, mesh)
     kind = crc32(f"{x.dtype} {tuple(x.shape[1:])}".encode())
-    told = manager.gather(len(found.rows) << _KIND_BITS | kind)
+    told = engine.gather(len(found.rows) << _KIND_BITS | kind)
     if any(number % 2**_KIND_BITS != kind for number in told):
         raise FtkitError(
             f"the replicas gather different things; here {x.dtype}, in rows of shape {tuple(x.shape[1:])}"
         )
 
     def average(grads: torch.Tensor) -> None:
-        by_script = manager.passes.by_script
+        by_script = engine.passes.by_script
         manager.allreduce(grads).wait()
-        manager.passes.by_script = by_script  # those of the parameters are still to come
-        grads.div_(manager.share())  # by which the average multiplies what comes of them
+        engine.passes.by_script = by_script  # those of the parameters are still to come
+        grads.div_(engine.share())  # by which the average multiplies what comes of them
 
     if len(told) > 1:
         lengths, place = [number >> _KIND_BITS for number in told], manager.participating_rank()
         rows, start = _collect(found.rows, lengths, place)
-        manager.passes.gathered = len(rows), start
+        engine.passes.gathered = len(rows), start
         if len(rows) and manager.allreduce(_bytes(rows), average=False).wait():
             whole = _attach(rows, found.rows, start, average)
             return Gathered(whole, slice(start + found.own.start, start + found.own.stop))
-    return _stand_in(found if len(found.rows) else Gathered(x, slice(0, len(x))), *manager.passes.gathered)
+    return _stand_in(found if len(found.rows) else Gathered(x, slice(0, len(x))), *engine.passes.gathered)
 
 
 def _stand_in(found: Gathered, num_rows: int, start: int) -> Gathered:

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 from ftkit.algorithms.buckets import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan_buckets
 from ftkit.algorithms.torch_inside import ShardGroup, copy_all
 from ftkit.groups.quantized import Codec
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 from ftkit.runtime.collectives import Collective
 
 
@@ -174,7 +174,8 @@ def cut_buckets(
 
 def send(manager: Manager, buckets: list[Bucket], codec: Codec | None = None) -> list[Collective]:
     """Fill all buckets with the gradients as they are now, and begin to average them."""
-    return [manager.reduce_bucket(b.fill(), b.refill, b is buckets[-1], codec=codec) for b in buckets]
+    engine = engine_of(manager)
+    return [engine.reduce_bucket(b.fill(), b.refill, b is buckets[-1], codec=codec) for b in buckets]
 
 
 def hand_out(
@@ -205,4 +206,4 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
     buckets = cut_buckets([p for p in given if p.requires_grad])
     hand_out(manager, buckets, send(manager, buckets))
-    manager.passes.by_script = math.inf
+    engine_of(manager).passes.by_script = math.inf

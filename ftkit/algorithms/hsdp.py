@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard as torch_fully_shard
 from ftkit.algorithms.buckets import BUCKET_BYTES
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 
 def replicate(
@@ -48,7 +48,7 @@ def replicate(
         if part is module:
             replica.watch(part)
         # A pipeline's stages are this rank's alone.
-        manager.declare_model(part, any_cut=part is module, sent=replica.sent)
+        engine_of(manager).declare_model(part, any_cut=part is module, sent=replica.sent)
     return replica
 
 

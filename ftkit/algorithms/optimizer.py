@@ -21,7 +21,7 @@ from ftkit.algorithms.optimizer_state import (
 )
 from ftkit.algorithms.torch_inside import creates_state
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
 
@@ -103,6 +103,7 @@ class Optimizer(torch.optim.Optimizer):
             )
         self.optimizer = optimizer
         self._manager = manager
+        self._engine = engine_of(manager)
         self._name = name
         self._schedulers: list[Scheduler] = []
         """Those that are stepped with each update."""
@@ -112,11 +113,11 @@ class Optimizer(torch.optim.Optimizer):
         self._averaged_in = 0
         """The step whose gradients this has averaged itself, until they are used."""
         self._has_told = self._told_of_end = False
-        manager.declare_optimizer(optimizer, create_state=materialize_optimizer_state)
-        manager.passes.turns.optimizers.add(self)
-        manager.on_give_up(self.optimizer.zero_grad)  # a script may drop gradients after `step` only
+        self._engine.declare_optimizer(optimizer, create_state=materialize_optimizer_state)
+        self._engine.passes.turns.optimizers.add(self)
+        self._engine.on_give_up(self.optimizer.zero_grad)  # a script may drop gradients after `step` only
         known = weakref.ref(self)  # a script may make another one in its place
-        manager.passes.ends.append(lambda: _average_what_is_left(known()))
+        self._engine.passes.ends.append(lambda: _average_what_is_left(known()))
         for scheduler in schedulers:
             self.register_scheduler(scheduler)
 
@@ -152,11 +153,11 @@ class Optimizer(torch.optim.Optimizer):
         Returns how many steps were committed before it: a replica that joins is healed here, so that a
         `current_step()` which was read earlier is not the same on all of them.
         """
-        if self._saves_or_loads() or self._manager.data_has_ended():
+        if self._saves_or_loads() or self._engine.data_has_ended():
             step = self._manager.current_step()  # the script may call this at the end of its loop
         else:
             step = self._manager.start_step()
-            self._manager.passes.drop()
+            self._engine.passes.drop()
             self._averaged_in = 0
         self.optimizer.zero_grad(set_to_none)
         return step
@@ -176,13 +177,13 @@ class Optimizer(torch.optim.Optimizer):
             with torch.enable_grad():
                 loss = closure()
         self.committed = False
-        if "found_inf" in self.__dict__ and not self._manager.passes.shares_scale:
-            self._manager.passes.shares_scale = True  # or the user knows, from now on
+        if "found_inf" in self.__dict__ and not self._engine.passes.shares_scale:
+            self._engine.passes.shares_scale = True  # or the user knows, from now on
             logger.warning(
                 "torch's GradScaler has a loss scale of its own on each replica, and gradients of different "
                 "scales are averaged once one comes back: use ftkit.GradScaler(manager, device) in its place"
             )
-        self._manager.passes.turns.take(self.optimizer)
+        self._engine.passes.turns.take(self.optimizer)
         committed = self._manager.should_commit()
         self._averaged_in = 0
         if not committed:
@@ -203,14 +204,14 @@ class Optimizer(torch.optim.Optimizer):
 
     def _saves_or_loads(self) -> bool:
         """Say whether this is called for the state's sake, and so belongs to no step."""
-        return self._manager.in_state_callback() or creates_state()
+        return self._engine.in_state_callback() or creates_state()
 
     def average_what_is_left(self) -> None:
         """Average what is in no wrapped model, unless the script does so.
 
         An update by this replica's own gradients would make the replicas differ.
         """
-        manager, passes = self._manager, self._manager.passes
+        manager, passes = self._manager, self._engine.passes
         if not passes.computes or self._averaged_in == passes.step:
             return
         groups = self.optimizer.param_groups
@@ -221,7 +222,7 @@ class Optimizer(torch.optim.Optimizer):
             return
         manager.start_step()  # which may find that others have come
         self._averaged_in = passes.step
-        if len(manager.step_members()) == 1:
+        if len(self._engine.step_members()) == 1:
             return
         if not self._has_told:
             self._has_told = True

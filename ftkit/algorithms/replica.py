@@ -34,7 +34,7 @@ from ftkit.algorithms.torch_inside import (
 )
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 from ftkit.runtime.collectives import Collective
 from ftkit.runtime.state import reshard
 
@@ -77,6 +77,7 @@ class Replica:
         `by_wrapper`: only backward passes through what is given to `watch` average; `end` sees to others.
         """
         self._manager, self._modules = manager, modules
+        self._engine = engine_of(manager)
         self._all: dict[torch.Tensor, str] = {}
         """The names of the parameters, in the order of the buckets."""
         self._trained: list[bool] = []
@@ -120,13 +121,13 @@ class Replica:
         if not by_wrapper:
             self._hooks.append(follow_schedules(modules, self._scheduled))
         self._see_what_is_trained()
-        for other in [*manager.passes.replicas]:
+        for other in [*self._engine.passes.replicas]:
             if other.parameters <= self.parameters:  # a script may wrap its model anew
                 other.remove()
-                manager.passes.replicas.remove(other)
-        manager.passes.replicas.append(self)
-        manager.passes.ends.append(self.end)
-        manager.on_give_up(self._forget)
+                self._engine.passes.replicas.remove(other)
+        self._engine.passes.replicas.append(self)
+        self._engine.passes.ends.append(self.end)
+        self._engine.on_give_up(self._forget)
 
     def _see_what_is_trained(self) -> None:
         """Follow a script that freezes and unfreezes parameters.
@@ -144,7 +145,7 @@ class Replica:
     @property
     def _buckets(self) -> list[Bucket]:
         """What travels together; cut in the first backward, when the parameters are where they will stay."""
-        differ = self._manager.cuts_differ()
+        differ = self._engine.cuts_differ()
         if differ not in self._cut:
             order = sorted(self._names, key=self._places.__getitem__) if differ else list(self._names)
             self._cut[differ] = cut_buckets(
@@ -177,7 +178,7 @@ class Replica:
 
     def watch(self, module: nn.Module) -> None:
         """Start the step in the module's forward, when in training mode, and follow its backward passes."""
-        passes = self._manager.passes
+        passes = self._engine.passes
         passes.watched = True
 
         def begun() -> None:
@@ -212,7 +213,7 @@ class Replica:
     @contextmanager
     def _scheduled(self, step: ScheduleStep) -> Iterator[None]:
         """Take all micro-batches of a pipeline's schedule for one pass, and average when it is through."""
-        passes, self.pipeline = self._manager.passes, step.ranks
+        passes, self.pipeline = self._engine.passes, step.ranks
         if step.trains:
             self._manager.start_step()
             passes.num_forwards += 1
@@ -254,7 +255,7 @@ class Replica:
 
     def _arrived(self, parameter: torch.Tensor) -> None:
         """A gradient of this group is whole: on a rank's shard after FSDP2 has reduced it."""
-        passes, number, running = self._manager.passes, backward_id(), self._pass
+        passes, number, running = self._engine.passes, backward_id(), self._pass
         if self._by_wrapper and passes.is_of_another(number, parameter, self):
             return
         self._owes_in, self._held_back = passes.step, False
@@ -292,7 +293,7 @@ class Replica:
     def _make_ready(self) -> None:
         """Before a pass: an exception may have ended the last one half way, and the script have caught it."""
         if self._pass is not None and self._pass.sent:
-            self._manager.break_off_backward()
+            self._engine.break_off_backward()
         self._pass = None
         self._see_what_is_trained()
 
@@ -317,7 +318,7 @@ class Replica:
         at = len(running.sent)
         if at >= len(running.buckets) - 1 or running.buckets[at].copied_late or running.nested:
             return False
-        if len(self._manager.passes.replicas) > 1:  # all must send in one order, whatever they use (H4)
+        if len(self._engine.passes.replicas) > 1:  # all must send in one order, whatever they use (H4)
             return False
         return running.arrived.issuperset(running.buckets[at].parameters)
 
@@ -328,11 +329,11 @@ class Replica:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         # A GPU is faster when all are copied in one go and divided in another; so is a processor's cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
-        divisor = 1 if two_goes else self._manager.num_contributors()
+        divisor = 1 if two_goes else self._engine.num_contributors()
         buffer = bucket.fill(divisor)
-        differ = self._manager.cuts_differ()
+        differ = self._engine.cuts_differ()
         parts = dict(zip(bucket.parameters, bucket.views, strict=True)) if differ else None
-        call = self._manager.reduce_bucket(
+        call = self._engine.reduce_bucket(
             buffer, bucket.refill, last, divided_by=divisor, codec=self._codec, parts=parts
         )
         running.sent.append(call)
@@ -367,7 +368,7 @@ class Replica:
         running, held_back = self._pass, self._held_back
         self._forget()
         if running is not None and running.averages:
-            self._manager.break_off_backward()  # an exception has ended it: what is there is no gradient
+            self._engine.break_off_backward()  # an exception has ended it: what is there is no gradient
         if self._manager.errored() is not None:
             return
         if held_back:
@@ -379,7 +380,7 @@ class Replica:
 
     def average_what_is_owed(self) -> None:
         """Average what was only accumulated in this step."""
-        if self._owes_in == self._manager.passes.step:
+        if self._owes_in == self._engine.passes.step:
             self.average()
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition, least_of
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +82,7 @@ class Cursor:
         """Whether this replica has left out something in the running step, so that it is repeated."""
         self.whole = accumulate is not None or global_batch_size is not None
         self._manager = manager
+        self._engine = engine_of(manager)
         self._global_batch_size = global_batch_size
         self._gives_up = gives_up
         self._group_rank = group_rank
@@ -107,8 +108,8 @@ class Cursor:
         self._num_failed = 0
         """How many batches in a row were not trained on here."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
-        manager.passes.drops.append(self._hear_drop)
-        manager.on_epoch(self._hear_members)
+        self._engine.passes.drops.append(self._hear_drop)
+        self._engine.on_epoch(self._hear_members)
         manager.on_vote(self._check)
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
@@ -147,7 +148,7 @@ class Cursor:
             # All that was left is skipped. Only a vote moves the place, so that all end here or none does.
             self._forget_draws()
             self._after = start
-            self._manager.passes.computes = False
+            self._engine.passes.computes = False
             if self._manager.should_commit():
                 self._manager.finish_step()
         return None
@@ -156,7 +157,7 @@ class Cursor:
         if self._voted:
             self._forget_draws()
         # Not who is a member now: that may change in the middle of a step, and not for all at once.
-        self._begun_by = self._manager.step_members()
+        self._begun_by = self._engine.step_members()
         drawn = Draw.at(
             start,
             batch_size=self._at_once,
@@ -177,7 +178,7 @@ class Cursor:
     def _weigh(self, weight: float) -> None:
         """Enter the step with a weight. It is not saved without a member that dies then, but repeated."""
         if self.lost:  # this replica does not ask, and the others wait for its weight before any gradient
-            self._manager.break_off_backward()
+            self._engine.break_off_backward()
         try:
             self._manager.set_weight(weight)
         except FtkitError as error:
@@ -194,7 +195,7 @@ class Cursor:
         """Forget what was drawn since the last vote: it will be drawn again."""
         if self._voted or not self.draws:
             return
-        if self._manager.passes.num_begun:
+        if self._engine.passes.num_begun:
             self._give_up()  # an exception has ended the last iteration
         else:  # who only looks at a batch harms nobody
             self._forget_draws()
@@ -206,7 +207,7 @@ class Cursor:
 
     def hand_out(self, part: Part) -> None:
         """Note that the script gets this part of the last draw now."""
-        passes = self._manager.passes
+        passes = self._engine.passes
         self._handed.append((part, passes.num_ended))
         self._num_forwards = passes.num_forwards
         passes.more_follow, passes.stands_in = not part.is_last, not part.mine
@@ -227,12 +228,12 @@ class Cursor:
 
     def _without_pass(self) -> list[Part]:
         """Return what no backward pass has followed before the script has got the next batch."""
-        ended = [number for _, number in self._handed] + [self._manager.passes.num_ended]
+        ended = [number for _, number in self._handed] + [self._engine.passes.num_ended]
         return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
 
     def _lacks_gradients(self) -> bool:
         """Say whether the script has left out a batch of the step, as far as it tells of its passes."""
-        passes = self._manager.passes
+        passes = self._engine.passes
         if not self._gives_up or passes.num_forwards == passes.num_ended == 0:
             return False
         drawn = self.draws[-1].num_parts if self.whole else len(self.draws)
@@ -258,7 +259,7 @@ class Cursor:
             return False
         if self.whole:
             return True
-        passes = self._manager.passes
+        passes = self._engine.passes
         if not (self._gives_up and passes.watched):
             return self.lost
         if passes.by_hand or self._accumulates:
@@ -271,9 +272,7 @@ class Cursor:
         habit = self._habit if self.lost or self._without_pass() else _SEVERAL
         if not self.lost:
             self._note_failure()
-        self._manager.give_step_up(
-            "optimizer.step() has not followed on a batch, so that all repeat the step"
-        )
+        self._engine.give_step_up("optimizer.step() has not followed on a batch, so that all repeat the step")
         self._habit = habit
 
     def _note_failure(self) -> None:
@@ -295,15 +294,15 @@ class Cursor:
     def _check(self) -> None:
         """Before a vote: the gradients of all batches of the step must be there, and all at one place."""
         if self._after is not None:
-            self._manager.passes.taken += hash(self._after) >> 8  # of numbers: the same in all processes
+            self._engine.passes.taken += hash(self._after) >> 8  # of numbers: the same in all processes
         if self._voted or not self.draws or self.lost:
             return
         if self._lacks_gradients():
             self._note_failure()
             self._lose("a batch of the step had no backward pass")
-        elif self._manager.passes.num_ended:
+        elif self._engine.passes.num_ended:
             self._together = self._num_together()
-            self._manager.passes.taken += self._together  # if only one replica does so, it has left them out
+            self._engine.passes.taken += self._together  # if only one replica does so, it has left them out
 
     def _hear_drop(self) -> None:
         """A script that was taken for one that accumulates has left out a batch.
@@ -312,7 +311,7 @@ class Cursor:
         """
         if self._accumulates and self.draws and not self._voted:
             self.lost = True
-            self._manager.break_off_backward()
+            self._engine.break_off_backward()
 
     def _hear_members(self) -> None:
         """In the first step of an epoch, hear what its members leave out: one span after the other.
@@ -322,14 +321,14 @@ class Cursor:
         if not self._habit:
             self._warn_of_equal_samples()
         self.takes, self._least = self._own, None
-        if self._manager.cuts_differ():  # then groups may have different numbers of ranks
-            self.takes = self._manager.highest(self._own) or self._own
-            self._least = self._manager.highest(least_of(self._at_once)) or None
-        if habit := self._manager.highest(self._habit):
+        if self._engine.cuts_differ():  # then groups may have different numbers of ranks
+            self.takes = self._engine.highest(self._own) or self._own
+            self._least = self._engine.highest(least_of(self._at_once)) or None
+        if habit := self._engine.highest(self._habit):
             self._accumulates = habit == _SEVERAL
             if self._habit:  # else this member has just joined
                 self._habit = habit  # it may have had a gradient when it left out a batch
-        if known := self._manager.highest(_ANY - self._together):
+        if known := self._engine.highest(_ANY - self._together):
             self._together = _ANY - known
         own = {
             at << _LENGTH_BITS | min(stop - at, 2**_LENGTH_BITS - 1)
@@ -337,14 +336,14 @@ class Cursor:
             for at in range(start, stop, 2**_LENGTH_BITS - 1)
         }
         found: list[Span] = []
-        while highest := self._manager.highest(max(own, default=0)):
+        while highest := self._engine.highest(max(own, default=0)):
             own.discard(highest)
             start = highest >> _LENGTH_BITS
             found.append((start, start + highest % 2**_LENGTH_BITS))
         self._skipped_by_all = tuple(found)
 
     def _warn_of_equal_samples(self) -> None:
-        shards = max((replica.num_shards for replica in self._manager.passes.replicas), default=1)
+        shards = max((replica.num_shards for replica in self._engine.passes.replicas), default=1)
         if self._ranks == 1 and shards > 1:
             logger.warning(
                 "the %d ranks of this group, over which FSDP divides the model, all train on the same "
@@ -390,7 +389,7 @@ class Cursor:
 
     def _note_habit(self) -> None:
         if self.draws:
-            self._habit = _SEVERAL if len(self.draws) > 1 and not self._manager.passes.dropped else _ONE
+            self._habit = _SEVERAL if len(self.draws) > 1 and not self._engine.passes.dropped else _ONE
 
     def _abort(self) -> None:
         self._note_habit()

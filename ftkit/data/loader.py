@@ -19,7 +19,7 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.prefetch import MapDataset, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
 
@@ -149,12 +149,13 @@ class DataLoader:
         if mesh is not None:
             group_rank, group_world_size = mesh.get_local_rank(), mesh.size()
         self._manager = manager
+        self._engine = engine_of(manager)
         self._part: Part | None = None
         """What was handed out last."""
         self._stream = Stream(len(dataset), shuffle=shuffle, seed=seed, epochs=epochs)
         place = {"batch_size": batch_size, "group_rank": group_rank, "group_world_size": group_world_size}
         self._cursor: Cursor | Dealer
-        if not isinstance(manager.dealer, Dealer):
+        if not isinstance(self._engine.dealer, Dealer):
             self._cursor = Cursor(
                 manager,
                 self._stream,
@@ -165,7 +166,7 @@ class DataLoader:
                 **place,
             )
         elif accumulate is None and global_batch_size is None:  # local training deals them ahead
-            self._cursor = manager.dealer.open(self._stream, **place)
+            self._cursor = self._engine.dealer.open(self._stream, **place)
         else:
             raise ConfigError(
                 "local training has no steps that replicas share: leave out accumulate and "
@@ -185,7 +186,7 @@ class DataLoader:
             timeout=timeout,
             multiprocessing_context=multiprocessing_context,
         )
-        manager.declare_data(lambda: cursor.finished, self._prefetcher.close)
+        self._engine.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
         """Start (or go on) at the committed place in the stream."""
@@ -238,7 +239,7 @@ class DataLoader:
 
     def _per_batch(self) -> int:
         """Return how many samples all replicas take in a step."""
-        replicas = len(self._manager.step_members()) or self._manager.settings.min_replicas
+        replicas = len(self._engine.step_members()) or self._manager.settings.min_replicas
         takes = self._cursor.takes if isinstance(self._cursor, Cursor) else self._group_takes
         return self._global_batch_size or takes * replicas
 

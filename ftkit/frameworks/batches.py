@@ -15,7 +15,7 @@ from torch.utils import data as torch_data
 
 from ftkit.config import lightning_seed
 from ftkit.data.loader import DataLoader
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
 
@@ -118,6 +118,7 @@ class _ReadBatches:
     ) -> None:
         """`redraws`: who owns the loop draws anew after a failed step, whose batches then come again."""
         self._manager, self._batches, self._follow = manager, batches, follow
+        self._engine = engine_of(manager)
         self.dataset = getattr(batches, "dataset", None)
         self._iterator: Iterator[Any] = iter(())
         self._num_read = 0
@@ -152,7 +153,7 @@ class _ReadBatches:
     def _tell_place(self) -> None:
         """Let the vote compare the places: a script may have left out a batch."""
         if self._num_failed < _TRIES:
-            self._manager.passes.taken += self._place
+            self._engine.passes.taken += self._place
 
     def _put_back(self) -> None:
         """The step has failed: not all replicas may have begun it, and they must go on from one place."""

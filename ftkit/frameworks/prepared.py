@@ -22,7 +22,7 @@ from ftkit.algorithms.optimizer_state import ScheduleBefore
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, Overtaken
 from ftkit.frameworks.batches import DealtBatches, deal
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 
 def refuse_ranks(manager: Manager) -> None:
@@ -63,7 +63,7 @@ class _Optimizer(Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # as in `Optimizer`
         """Drop the gradients."""
-        self._manager.passes.drop()
+        engine_of(self._manager).passes.drop()
         self.optimizer.zero_grad(set_to_none)
         return self._manager.current_step()
 

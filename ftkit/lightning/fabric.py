@@ -37,7 +37,7 @@ from ftkit.lightning.ranks import (
     whole_model,
     whole_optimizer,
 )
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 __all__ = ["FtkitStrategy"]
 
@@ -103,7 +103,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     def _prepared(self) -> Prepared:
         """Made when Fabric launches."""
         prepared = Prepared(shards=self._shards, **self._settings)
-        prepared.manager.on_epoch(self._take_place)
+        engine_of(prepared.manager).on_epoch(self._take_place)
         return prepared
 
     @property
@@ -138,7 +138,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     @property
     def is_global_zero(self) -> bool:
         """Whether this replica writes logs and checkpoints."""
-        return bool(self.global_rank == 0) and not self.manager.is_left_out()
+        return bool(self.global_rank == 0) and not engine_of(self.manager).is_left_out()
 
     def _unscale(self, optimizer: Any) -> None:
         """Fabric refuses to, as ours can be given a scale, too."""

@@ -29,7 +29,7 @@ from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.place import begin_versions, refuse_finders, tell_rank, warn_of_idle
 from ftkit.lightning.progress import set_num_batches
 from ftkit.lightning.state import SharedState, load_place, save_place
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 
 if TYPE_CHECKING:
     Base: Any
@@ -149,7 +149,7 @@ class ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         assert self.manager is not None, "a fit is under way"
         wrote = self.is_global_zero
         self.global_rank, self.world_size = place_of(self.manager)
-        if self._shared.is_behind or self.manager.is_left_out():
+        if self._shared.is_behind or engine_of(self.manager).is_left_out():
             self.global_rank = max(1, self.global_rank)  # what it would write is of an epoch long past
         tell_rank(self.global_rank)
         if self.is_global_zero and not wrote:
@@ -292,7 +292,7 @@ class ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
         def vote() -> Any:
             loss = closure()
-            manager.passes.turns.take(optimizer)
+            engine_of(manager).passes.turns.take(optimizer)
             if not manager.should_commit():
                 raise _NotCommitted
             return loss
@@ -363,7 +363,7 @@ class ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint, on one replica, with the place in the job and in the data."""
         if self.manager is not None:
-            is_old = self._shared.is_behind or self.manager.is_left_out()
+            is_old = self._shared.is_behind or engine_of(self.manager).is_left_out()
             if self._reachable is not None or is_old:
                 self._take_place()  # the writer may have died
             if not is_old:
@@ -391,7 +391,12 @@ class ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     @property
     def _reachable(self) -> Manager | None:
         """The manager, if the others are at the same place as this replica, and so can be asked."""
-        if self.manager is None or not self.joined or self._shared.is_behind or self.manager.is_left_out():
+        if (
+            self.manager is None
+            or not self.joined
+            or self._shared.is_behind
+            or engine_of(self.manager).is_left_out()
+        ):
             return None
         return None if self._trainer.sanity_checking or self._trainer.interrupted else self.manager
 

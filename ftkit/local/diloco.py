@@ -27,7 +27,7 @@ from ftkit.local.handover import Handover, State
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
-from ftkit.manager import Manager
+from ftkit.manager import Manager, engine_of
 from ftkit.runtime.state import can_be_sent, reshard
 
 logger = logging.getLogger(__name__)
@@ -90,6 +90,7 @@ class DiLoCo:
             if not isinstance(optimizer, torch.optim.Optimizer):
                 raise ConfigError(f"the inner optimizer is a {type(optimizer).__name__}, not one of torch's")
         self._manager = manager
+        self._engine = engine_of(manager)
         self._rank = f"rank {manager.settings.group_rank}"
         self._schedulers = list(schedulers)
         if any(isinstance(s, torch.optim.lr_scheduler.ReduceLROnPlateau) for s in self._schedulers):
@@ -114,11 +115,11 @@ class DiLoCo:
         how = "float32" if codec is None else codec.name
         sent = f"as {how} in {len(fragments)} fragments, in buckets of {bucket} numbers"
         for module in modules:
-            manager.declare_model(module, sent=sent)
+            self._engine.declare_model(module, sent=sent)
         self._modules = nn.ModuleList(modules)
         self._dealer = Dealer(manager.replica_id, len(fragments), self._wait_for_round)
         self._round = FragmentRound(self._global, self._schedule, self._dealer, bucket=bucket, codec=codec)
-        self._peers = manager.train_locally(self._dealer)
+        self._peers = self._engine.train_locally(self._dealer)
         self._round_thread = RoundThread(self._peers, self._round, num_fragments=len(fragments))
         self._rounds: Handover[Place] = self._round_thread.handover
         self.last_round = self._round.place(manager.version)
@@ -307,7 +308,7 @@ class DiLoCo:
                 optimizer.state.clear()
         self._needs_round = False
         self._rounds.taken()
-        self._manager.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
+        self._engine.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
 
     def _adopt(self) -> None:
         """Take over the global parameters, and the place of the others in the schedule."""
@@ -319,7 +320,7 @@ class DiLoCo:
             warnings.simplefilter("ignore")  # torch misses the steps of the optimizer
             self._load_schedules()
             self._follow_schedule()
-        self._manager.note_merge(self.last_round.number, healed=healed)
+        self._engine.note_merge(self.last_round.number, healed=healed)
 
     def _told(self) -> Place:
         assert self._rounds.place is not None, "an epoch was joined"

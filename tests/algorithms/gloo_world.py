@@ -43,6 +43,7 @@ class GlooManager:
         self.models: list[torch.nn.Module] = []
         self.starts = 0
         self.passes = Passes()
+        self._engine = self
         self.form("first", rank, size)
 
     def form(self, prefix: str, rank: int, size: int) -> None:

@@ -28,6 +28,7 @@ from ftkit.algorithms.gradients import local
 from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import shard_groups
 from ftkit.errors import ConfigError
+from ftkit.manager import engine_of
 from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
 
@@ -176,13 +177,13 @@ def micro_batches(place: Place, settings: dict[str, Any], way: Callable[..., Any
 def count_buckets(m: ftkit.Manager) -> list[int]:
     """Return a list that grows by the size of each bucket that leaves."""
     sent: list[int] = []
-    reduce = m.reduce_bucket
+    reduce = engine_of(m).reduce_bucket
 
     def counted(buffer: torch.Tensor, *arguments: Any, **more: Any) -> Any:
         sent.append(buffer.numel())
         return reduce(buffer, *arguments, **more)
 
-    m.reduce_bucket = counted  # type: ignore[method-assign]
+    engine_of(m).reduce_bucket = counted  # type: ignore[method-assign]
     return sent
 
 

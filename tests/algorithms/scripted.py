@@ -31,6 +31,7 @@ class ScriptedManager:
         self._begun_by: tuple[str, ...] = ()
         self._begun_in = 0
         self.passes = Passes()
+        self._engine = self
         self.weight: float | None = None
         self.no_weight = False
         self.errors: list[Exception] = []

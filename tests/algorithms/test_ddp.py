@@ -20,6 +20,7 @@ from ftkit.algorithms.buckets import plan_buckets
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import ConfigError
+from ftkit.manager import engine_of
 
 from .gloo_world import GlooManager, replicas
 
@@ -257,9 +258,9 @@ def test_what_no_backward_pass_has_averaged_is_averaged_at_the_end_of_the_step(w
             manager.begin()
             optimizer.zero_grad()
             called(batch(manager.rank, step)).square().mean().backward()
-            manager.passes.end()
+            engine_of(manager).passes.end()
             num_sent = len(manager.sent)
-            manager.passes.end()
+            engine_of(manager).passes.end()
             assert len(manager.sent) == num_sent, "once is enough"
         return grads(whole)
 
@@ -281,7 +282,7 @@ def test_what_is_unfrozen_after_the_backward_pass_is_not_averaged_in_this_step()
             ddp(batch(manager.rank, step)).square().mean().backward()
             num_sent = len(manager.sent)
             whole[0].requires_grad_(True)
-            manager.passes.end()
+            engine_of(manager).passes.end()
             assert num_sent == len(manager.sent)
             assert (whole[0].weight.grad is not None) == unfrozen
 
@@ -305,7 +306,7 @@ def test_of_two_wrapped_models_one_may_be_called_without_its_wrapper(also_wrappe
             called = head if step == 2 and not also_wrapped else head.module
             called(hidden).square().mean().backward()
             before = len(manager.sent)
-            manager.passes.end()
+            engine_of(manager).passes.end()
             num_sent.append(len(manager.sent) - before)
             if step == 1:
                 got = grads(whole)
@@ -355,7 +356,7 @@ def test_of_two_wrapped_models_that_share_a_part_only_the_one_that_is_called_get
         manager.begin()
         with called.no_sync() if accumulates else nullcontext():
             called(batch(manager.rank)).square().mean().backward()
-        manager.passes.end()
+        engine_of(manager).passes.end()
         assert other_head.weight.grad is None
         return grads(whole)
 
@@ -421,7 +422,9 @@ def test_a_step_is_salvaged_from_the_own_gradients(warm: int) -> None:
         if manager.rank == 2:  # takes part in the first bucket and is gone
             sizes = [p.numel() * 4 for p in ddp.parameters()]
             bucket = plan_buckets(sizes, [0] * len(sizes), cap=int(CAP_MB * 2**20))[0]
-            manager.reduce_bucket(torch.full((sum(sizes[i] // 4 for i in bucket),), 1e6), None, False)
+            engine_of(manager).reduce_bucket(
+                torch.full((sum(sizes[i] // 4 for i in bucket),), 1e6), None, False
+            )
             while manager.collectives.num_pending() and not manager.errors:
                 time.sleep(0.002)
             manager.abort()

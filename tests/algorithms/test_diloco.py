@@ -16,13 +16,14 @@ import ftkit
 from ftkit.errors import ConfigError, FtkitError, GroupError, Left
 from ftkit.local import round_thread
 from ftkit.local.handover import State
+from ftkit.manager import engine_of
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 from tests.algorithms.local_reference import Parts, train
 
 
 def lose_next_vote(manager: ftkit.Manager) -> None:
     """Let the others hear the answer to this member's next vote, but not this member."""
-    votes = manager._connections.votes
+    votes = engine_of(manager).connections.votes
     highest = votes.highest
 
     def lose(values: list[int], **options: object) -> list[int]:
@@ -468,7 +469,7 @@ def test_an_inner_step_between_rounds_asks_nobody(replicas: Replicas) -> None:
             made = threading.Event()
 
             def hold() -> None:
-                with local._rounds._changed, manager._mailbox._changed, local._round._lock:
+                with local._rounds._changed, engine_of(manager).mailbox._changed, local._round._lock:
                     held.set()
                     made.wait(5.0)
 
@@ -599,7 +600,7 @@ def test_who_leaves_hands_over_though_steps_are_long(
             while i or (manager.current_step() < 2 and diloco.local_step < 99):
                 step(inner, lambda p: torch.full_like(p, -1.0 - i))
                 if i and diloco.local_step == 4:
-                    manager._step.leave("drained")
+                    engine_of(manager).step.leave("drained")
                 time.sleep(0.01 if diloco.local_step < 4 else 0.7)
         with diloco.global_parameters():
             return [p.item() for p in model.parameters()]

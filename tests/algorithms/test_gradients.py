@@ -16,6 +16,7 @@ from torch import nn
 from ftkit.algorithms.gradients import Bucket, average_gradients, cut_buckets
 from ftkit.algorithms.hsdp import _items_of_lists, replicate
 from ftkit.errors import ConfigError
+from ftkit.manager import engine_of
 from tests.conftest import wait_until
 
 from .gloo_world import GlooManager, replicas
@@ -127,13 +128,13 @@ def test_no_buffer_but_the_first_outlives_its_backward_pass() -> None:
         module = Chain()
         replicate(manager, module, bucket_bytes=BUCKET)
         buffers: list[weakref.ref[torch.Tensor]] = []
-        reduce = manager.reduce_bucket
+        reduce = engine_of(manager).reduce_bucket
 
         def noted(buffer: torch.Tensor, *arguments: Any, **more: Any) -> torch.futures.Future[torch.Tensor]:
             buffers.append(weakref.ref(buffer))
             return reduce(buffer, *arguments, **more)
 
-        manager.reduce_bucket = noted  # type: ignore[method-assign]
+        engine_of(manager).reduce_bucket = noted  # type: ignore[method-assign]
         manager.begin()
         for _ in range(2):
             module(batch(manager.rank), ALL).square().mean().backward()
@@ -207,8 +208,8 @@ def test_a_step_is_salvaged_from_the_own_gradients() -> None:
         replicate(manager, module, bucket_bytes=BUCKET)
         manager.begin()
         if manager.rank == 2:
-            manager.reduce_bucket(torch.full((42,), 1e6), None, False)
-            manager.reduce_bucket(torch.full((42,), 1e6), None, False)
+            engine_of(manager).reduce_bucket(torch.full((42,), 1e6), None, False)
+            engine_of(manager).reduce_bucket(torch.full((42,), 1e6), None, False)
             while manager.collectives.num_pending() and not manager.errors:
                 time.sleep(0.002)
             manager.abort()

@@ -17,6 +17,7 @@ from torch import nn
 import ftkit
 from ftkit.errors import FtkitError
 from ftkit.lab.processes import keepers_of
+from ftkit.manager import engine_of
 
 TRAIN_LM = Path(__file__).parents[2] / "scripts" / "train_lm.py"
 
@@ -46,7 +47,7 @@ def test_a_script_trains_alone_as_in_a_job(monkeypatch: pytest.MonkeyPatch) -> N
         assert manager.epoch == 2
         assert keepers_of(os.getpid()) == []
         assert manager.is_checkpoint_writer()
-        manager._step.rank.left_out = True  # as when it stood still, and others have gone on
+        engine_of(manager).step.rank.left_out = True  # as when it stood still, and others have gone on
         assert not manager.is_checkpoint_writer(), "it would write over a newer checkpoint"
 
 
@@ -74,7 +75,7 @@ def test_the_model_is_the_scripts_own_after_the_manager(
     caplog.clear()
     model(torch.ones(1, 4)).sum().backward()
     inner.step()
-    assert not manager._step.started, "a step of a job that this replica has left"
+    assert not engine_of(manager).step.started, "a step of a job that this replica has left"
     assert not caplog.messages
     assert wrapped is not None
 

@@ -11,6 +11,7 @@ from torch._subclasses import FakeTensorMode
 
 import ftkit
 from ftkit.errors import ConfigError
+from ftkit.manager import engine_of
 from ftkit.runtime.state import StateRegistry
 from tests.runtime import nccl_stand_in
 
@@ -42,7 +43,7 @@ def manager(etcd_url: str, job: str) -> Iterator[ftkit.Manager]:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_where_there_is_no_nccl_the_first_step_says_what_to_do(manager: ftkit.Manager) -> None:
-    manager.declare_model(on_a_gpu())
+    engine_of(manager).declare_model(on_a_gpu())
     for _ in range(2):
         with pytest.raises(ConfigError, match="use ProcessGroupGloo"):
             manager.start_step()
@@ -52,7 +53,7 @@ def test_gradients_on_a_gpu_travel_over_nccl_and_others_are_refused(
     manager: ftkit.Manager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
-    manager.declare_model(on_a_gpu())
+    engine_of(manager).declare_model(on_a_gpu())
     with nccl_stand_in.a_gpu():
         manager.start_step()
     with pytest.raises(ConfigError, match="ProcessGroupNCCL reduces what is on a GPU only"):
@@ -64,7 +65,7 @@ def test_gradients_on_the_host_travel_over_gloo(
 ) -> None:
     """Also where there is an NCCL: what trains on CPUs never touches a GPU."""
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
-    manager.declare_model(nn.Linear(2, 2))
+    engine_of(manager).declare_model(nn.Linear(2, 2))
     with nccl_stand_in.a_gpu():
         manager.start_step()
     assert manager.allreduce(torch.ones(1)).wait()
@@ -78,7 +79,7 @@ def test_a_state_that_is_to_travel_over_nccl_is_refused(
     with ftkit.Manager(
         etcd=etcd_url, job=job, replica_id="a", transport="pg", handle_sigterm=False
     ) as manager:
-        manager.declare_model(on_a_gpu())
+        engine_of(manager).declare_model(on_a_gpu())
         for _ in range(2):
             with nccl_stand_in.a_gpu(), pytest.raises(ConfigError, match="use transport=http"):
                 manager.start_step()
@@ -87,6 +88,6 @@ def test_a_state_that_is_to_travel_over_nccl_is_refused(
 def test_an_explicit_group_beats_the_choice(etcd_url: str, job: str) -> None:
     group = ftkit.ProcessGroupGloo(timeout_s=5)
     with ftkit.Manager(group, etcd=etcd_url, job=job, replica_id="a", handle_sigterm=False) as manager:
-        manager.declare_model(on_a_gpu())
+        engine_of(manager).declare_model(on_a_gpu())
         manager.start_step()
         assert manager.allreduce(torch.ones(1)).wait()

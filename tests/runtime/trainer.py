@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 import ftkit
+from ftkit.manager import engine_of
 from transport import wire
 
 
@@ -138,7 +139,7 @@ def main() -> None:
         model if args.plain else ftkit.DistributedDataParallel(manager, model, should_quantize=args.quantize)
     )
     if args.plain:
-        manager.declare_model(model)
+        engine_of(manager).declare_model(model)
     optimizer = ftkit.Optimizer(manager, inner)
     once = {"fail": args.fail_at, "report": args.report_at, "gil": args.hold_gil_at}
     once |= {"weight": args.flip_weight_at, "moment": args.flip_moment_at}

@@ -1,0 +1,1 @@
+"""Keep names from earlier releases working. Each of them issues a `DeprecationWarning`."""

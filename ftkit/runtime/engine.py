@@ -1,0 +1,490 @@
+"""Connect the runtime parts of one rank, and offer them to ftkit's own wrappers and adapters.
+
+`ftkit.Manager` is the public face of an `Engine`. Nothing in this module is public API.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from types import FrameType
+from typing import TYPE_CHECKING
+
+import torch
+
+from ftkit.config import Settings
+from ftkit.config.values import WILDCARDS
+from ftkit.errors import (
+    AlreadyFinished,
+    ConfigError,
+    FtkitError,
+    GroupError,
+    Left,
+)
+from ftkit.groups.base import ProcessGroup
+from ftkit.groups.gloo import ProcessGroupGloo
+from ftkit.groups.quantized import Codec
+from ftkit.runtime.bootstrap import Bootstrap
+from ftkit.runtime.collectives import Collective
+from ftkit.runtime.connections import Connections, told_by_each
+from ftkit.runtime.epochs import Epochs
+from ftkit.runtime.exit_code import has_run_to_its_end, running_script
+from ftkit.runtime.healing import Healer
+from ftkit.runtime.hooks import Hook, Hooks
+from ftkit.runtime.mailbox import Mailbox
+from ftkit.runtime.peers import Peers
+from ftkit.runtime.sigterm import install_sigterm
+from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.step import TrainingStep
+from ftkit.runtime.telemetry import Timeline
+from ftkit.runtime.warm_up import warm_up
+from ftkit.runtime.watchdog import Watchdog
+from transport import DistributedTransport, HTTPTransport, Transport
+
+if TYPE_CHECKING:
+    pass
+
+logger = logging.getLogger(__name__)
+
+
+class Engine:
+    """The state and the operations behind a `Manager`."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        pg: ProcessGroup | None,
+        transport: Transport | None,
+        user_data: dict[str, str],
+    ) -> None:
+        """Start the keeper; the job is joined at the first step."""
+        self.settings = settings
+        self.state = StateRegistry()
+        self.commits, self.aborts, self.heals, self.before_votes, self._give_ups, self._begins = (
+            Hooks(self.current_step) for _ in range(6)
+        )
+        self.committed = self.saves = False
+        """Whether the last vote was a yes, and this group should write a checkpoint of that step."""
+        self._num_stale = 0
+        """How many votes may follow on the gradients of a lost step: one for each other optimizer."""
+        self.joined = self.closed = False
+        self._chooses_group = pg is None
+        self.peers: Peers | None = None
+        self._merged = 0
+        self._streams: list[Callable[[], bool]] = []
+        """Says of each loader whether all of its samples are in committed steps."""
+        self.dealer: object = None  # deals samples ahead in local training: what `DataLoader` asks then
+        self.timeline = Timeline()
+        self.replaces_device_group = False
+        """Whether local training replaces a process group that cannot send host tensors, or refuses it."""
+        self.state.register("ftkit", self._load_counters, self._save_counters)
+        with ExitStack() as opened:  # closes all parts again if one of them cannot be made
+            self._open(opened, pg, transport, user_data)
+            self.opened = opened.pop_all()
+        atexit.register(_shut_down, weakref.ref(self), running_script())
+
+    def handle_sigterm(self) -> None:
+        """Leave the job at the next step boundary when SIGTERM arrives."""
+
+        def notify() -> None:
+            self.step.signalled = "SIGTERM"
+            self.mailbox.wake()
+
+        install_sigterm(notify, self.opened)
+
+    @property
+    def epoch(self) -> int:
+        """The id of the running step's epoch, 0 before the first."""
+        epoch = self.step.epochs.epoch
+        return 0 if epoch is None else epoch.id
+
+    def _open(
+        self,
+        opened: ExitStack,
+        pg: ProcessGroup | None,
+        transport: Transport | None,
+        user_data: dict[str, str],
+    ) -> None:
+        """Make the parts, each of which knows only those before it."""
+        settings = self.settings
+        self.mailbox = Mailbox()
+        transport = transport or self._default_transport()
+        opened.callback(transport.close)
+        self.bootstrap = Bootstrap(
+            settings, self.mailbox, self.state, transport_address=transport.address, user_data=user_data
+        )
+        opened.callback(self.bootstrap.close)
+        self.bootstrap.start()
+        self.connections = Connections(settings, pg or self.default_group(), lambda: self.state.boxes)
+        opened.callback(self.connections.close)
+        self._healer = Healer(transport, self.state, self.connections, settings)
+        epochs = Epochs(
+            settings,
+            keeper=self.bootstrap.keeper,
+            mailbox=self.mailbox,
+            connections=self.connections,
+            healer=self._healer,
+            timeline=self.timeline,
+        )
+        opened.callback(epochs.progress.close)
+        self.step = TrainingStep(epochs)
+        self.passes = self.step.passes
+        """What is known of the running step's backward passes."""
+        opened.callback(Watchdog(self.step).close)
+        opened.callback(self.step.stop)  # first: the watchdog ends what that may wait for
+
+    def default_group(self) -> ProcessGroup:
+        """Return a new gloo process group."""
+        host = "" if self.settings.bind in WILDCARDS else self.settings.bind
+        return ProcessGroupGloo(timeout_s=self.settings.collective_timeout, hostname=host)
+
+    def _default_transport(self) -> Transport:
+        kind = DistributedTransport if self.settings.transport == "pg" else HTTPTransport
+        return kind(
+            token=self._job_token,
+            bind=self.settings.bind,
+            advertise=self.settings.advertise,
+            min_rate=self.settings.heal_rate_floor * 1e6,
+        )
+
+    def _choose_group(self) -> None:
+        """Carry gradients over NCCL when they are on a GPU, unless the script has said what to take."""
+        gpu = self.state.gpu() if self._chooses_group and self.peers is None else None
+        if gpu is not None:
+            from ftkit.groups.nccl import ProcessGroupNCCL  # where there is no GPU nobody pays for it
+
+            before = self.connections.data
+            self.connections.data = ProcessGroupNCCL(timeout_s=self.settings.collective_timeout, device=gpu)
+            before.close()
+
+    def _job_token(self) -> str:
+        """The secret of the job, empty before it is joined; it changes when a wiped etcd is filled anew."""
+        welcome = self.mailbox.welcome
+        return "" if welcome is None else welcome.job_token
+
+    def start_step(self) -> int:
+        """Join a quorum if necessary, begin a step, and return the number of committed steps."""
+        self.refuse_in_local_training()
+        if not self.step.started:
+            self.join()
+        if self.step.start():
+            self._begins.call()
+        return self.current_step()
+
+    def join(self) -> None:
+        """Join a quorum and heal, without beginning a step."""
+        self.refuse_in_local_training()
+        self._join_job()
+        self.step.join()
+        if self.state.received:
+            self.state.received = self.saves = False
+            self.heals.call()
+
+    def _join_job(self) -> None:
+        if not self.joined:
+            self._choose_group()
+            self._healer.check_transport()
+            self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
+            welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
+            self.step.epochs.progress.open(welcome.progress_file, self.settings.group_rank)
+            self.connections.connect_group(self.bootstrap.group_store)
+            self.joined = True
+        if self.step.committing:
+            self.finish_step()
+
+    def need_step(self) -> None:
+        """Begin a step unless one is running."""
+        self.refuse_in_local_training()
+        if not self.step.started:
+            self.start_step()
+
+    def cuts_differ(self) -> bool:
+        """Say whether the groups that began the running step divide the model in different ways."""
+        return self.step.cuts_differ
+
+    def num_contributors(self) -> int:
+        """Return by how much gradients are to be divided; 1 when the replicas have weights in this step."""
+        return self.step.num_contributors()
+
+    def reduce_bucket(
+        self,
+        buffer: torch.Tensor,
+        restore: Callable[[], None] | None,
+        last: bool,
+        *,
+        divided_by: int = 1,
+        codec: Codec | None = None,
+        parts: Mapping[torch.Tensor, torch.Tensor] | None = None,
+    ) -> Collective:
+        """Average one bucket of a backward pass; the results of all its buckets are there together.
+
+        `restore` puts this replica's own gradients back into the buffer: with it, a step whose peer dies
+        before that moment is reduced again among the survivors instead of being repeated. `divided_by` is
+        what the buffer has been divided by already (`num_contributors()` of a moment ago, say), and `codec`
+        how it travels. `parts` are the views of each parameter's gradient, needed if `cuts_differ()`.
+        """
+        self.need_step()
+        collectives = self.step.collectives
+        call = Collective(
+            collectives,
+            buffer,
+            average=True,
+            restore=restore,
+            held=True,
+            last=last,
+            divided_by=divided_by,
+            codec=codec,
+            parts=self.state.numbered(parts or {}) if self.step.cuts_differ else (),
+        )
+        return collectives.reduce(call)
+
+    def break_off_backward(self) -> None:
+        """Say that a backward pass which has sent buckets will not send the others: the step is repeated."""
+        self.step.collectives.break_off()
+
+    def train_locally(self, dealer: object = None) -> Peers:
+        """Hand this rank over to the round thread of `LocalSGD` or `DiLoCo`, before the first step."""
+        given = self.connections.data
+        if self.replaces_device_group and not given.takes_host_tensors:
+            logger.info("local training averages over gloo, not over %s", type(given).__name__)
+            self.connections.data = self.default_group()
+            given.close()
+        if self.joined or self.peers is not None:
+            raise FtkitError("LocalSGD and DiLoCo need a manager of their own, which has made no step yet")
+        self.refuse_shared(*(name for name in self.state.names if name not in ("ftkit", "user")))
+        if not self.connections.data.takes_host_tensors:
+            raise ConfigError(
+                f"LocalSGD and DiLoCo average in host memory, which {type(self.connections.data).__name__} "
+                "cannot send: leave out `pg`, and the manager makes a gloo group"
+            )
+        self.step.rank.drift.every = 0  # between rounds the members' models differ
+        self.peers = peers = Peers(self.step, self.state, self._join_job)
+        self._healer.settle, self.dealer = peers.settle, dealer
+        return peers
+
+    @staticmethod
+    def refuse_shared(*names: str) -> None:
+        """Refuse parts of the state that replicas would share step by step."""
+        if names:
+            raise ConfigError(
+                f"with LocalSGD and DiLoCo replicas share the global parameters only, and not {names[0]!r}: "
+                "make ftkit's DataLoader after them, and use torch's own optimizer and GradScaler"
+            )
+
+    def refuse_in_local_training(self) -> None:
+        """Raise an error if the round thread of LocalSGD or DiLoCo owns this engine."""
+        if self.peers is not None:
+            raise FtkitError(
+                "LocalSGD and DiLoCo speak to the other replicas from a thread of their own: an inner step "
+                "sends nothing, so the script may not begin a step of the manager or reduce a tensor"
+            )
+
+    def note_merge(self, step: int, *, saves: bool = False, healed: bool = False) -> None:
+        """Say that the round which led to `step` is in the model now: `current_step` and hooks follow.
+
+        `saves`: this group should write a checkpoint of it. `healed`: it was received from others.
+        """
+        self._merged, self.saves = step, saves
+        if healed:
+            self.heals.call()
+        self.commits.call()
+
+    def should_commit(self) -> bool:
+        """Vote on the running step, and return whether all members commit it."""
+        is_stale = self._num_stale > 0 and not self.step.started
+        self.step.passes.end()
+        self.before_votes.call()
+        self.need_step()
+        if is_stale:
+            self.step.report_error(FtkitError("the gradients are those of a lost step"))
+        self.committed = self.step.vote()
+        if self.committed or is_stale:
+            self._num_stale = 0 if self.committed else self._num_stale - 1
+        else:
+            self._num_stale = len(self.passes.turns.optimizers) - 1
+        # Now: the next epoch may begin with a group that has yet to heal.
+        self.saves = self.committed and self.participating_rank() == 0
+        if self.committed:
+            return True
+        self.aborts.call()
+        return False
+
+    def give_step_up(self, why: str) -> None:
+        """End a step that the script has left in the middle by a vote against it: all members repeat it."""
+        self.need_step()
+        self.step.report_error(FtkitError(why))
+        self.step.vote()
+        self.saves = False
+        self._give_ups.call()
+        self.aborts.call()
+
+    def finish_step(self, error: BaseException | None = None) -> None:
+        """Record that the committed update was applied, or that it failed with `error`."""
+        if not self.step.committing:
+            return
+        self.step.finish(error)
+        if error is None:
+            self.commits.call()
+
+    def errored(self) -> Exception | None:
+        """Return the first error of this step, if any."""
+        step = self.step
+        if not (step.rank.error or step.collectives.failed):
+            return None
+        return step.epochs.error or GroupError("the step is lost")
+
+    def current_step(self) -> int:
+        """Return the number of committed steps, or of merged rounds in local training."""
+        return self.step.current_step if self.peers is None else self._merged
+
+    def need_epoch(self) -> None:
+        """Raise an error if the job has not been joined yet."""
+        if self.step.epochs.epoch is None:
+            how = "call manager.join()" if self.peers is None else "enter the context of LocalSGD or DiLoCo"
+            raise FtkitError(f"who takes part is not known before the job is joined: {how} first")
+
+    def step_members(self) -> tuple[str, ...]:
+        """Return the replica groups that began the running step, in the order of their ranks.
+
+        Equal on all of them; `members()` may have become a subset when a step is salvaged.
+        """
+        return self.step.begun_by
+
+    def highest(self, number: int) -> int:
+        """Return the greatest number of all members; each must ask in the same place of the same step."""
+        self.need_step()
+        return self.step.ask(lambda votes: votes.highest([number])[0]) or 0
+
+    def gather(self, number: int) -> list[int]:
+        """Return a number, not negative, from each member in the order of their ranks; asked as `highest` is.
+
+        The list is empty when the step is lost. If a member dies after it, the others repeat the step.
+        """
+        self.need_step()
+        return self.step.ask(lambda votes: told_by_each(votes, number), binds=True) or []
+
+    def share(self) -> float:
+        """Return how much this replica counts in the step's averages; over all members that is 1."""
+        self.need_step()
+        return self.step.share()
+
+    def participating_rank(self) -> int:
+        """Return this replica group's rank in the running step."""
+        self.need_epoch()
+        plan = self.step.rank.plan
+        return 0 if plan is None else plan.replica_rank
+
+    def is_left_out(self) -> bool:
+        """Say whether the others have gone on without this group, which stood still or was cut off.
+
+        What it has is old then, until the next `zero_grad` brings the state of the others.
+        """
+        if self.epoch:
+            self.mailbox.catch_up()
+        return self.step.rank.left_out
+
+    def declare_model(
+        self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
+    ) -> None:
+        """Let the job know the model's names, shapes and dtypes, so that a different one is refused.
+
+        `any_cut`: each group may divide it over its ranks in its own way; see `cuts_differ`. `sent` tells how
+        its averages are sent, which must be the same everywhere, too.
+        """
+        self.state.declare_model(module, name, any_cut=any_cut, sent=sent)
+
+    def declare_optimizer(
+        self,
+        optimizer: torch.optim.Optimizer,
+        create_state: Callable[[torch.optim.Optimizer], None] | None = None,
+    ) -> None:
+        """Let replicas compare what an optimizer trains and keeps; `ftkit.Optimizer` does it by itself.
+
+        `create_state` gives one without any that which it has before its first step; called before saving.
+        """
+        self.state.declare_optimizer(optimizer, create_state)
+
+    def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:
+        """Let the manager ask a loader whether anything is left to train on, and `close` it at the end."""
+        self._streams.append(has_ended)
+        found = weakref.WeakMethod(close)  # a script may make a loader for each epoch, of other data
+        self.opened.callback(lambda: (end := found()) and end())
+
+    def data_has_ended(self) -> bool:
+        """Say whether all loaders have come to their end, so that no step follows, and nobody may be left."""
+        return bool(self._streams) and all(has_ended() for has_ended in self._streams)
+
+    def in_state_callback(self) -> bool:
+        """Say whether the script's `state_dict` or `load_state_dict` is being called right now."""
+        return self.state.in_callback
+
+    def _save_counters(self) -> object:
+        return {"batches_committed": self.step.batches_committed}
+
+    def _load_counters(self, state: object) -> None:
+        assert isinstance(state, Mapping), "as saved"
+        self.step.batches_committed = int(state["batches_committed"])
+
+    def on_epoch(self, fn: Hook) -> None:
+        """Call `fn()` or `fn(step)` when the first step of an epoch has begun: on all members alike."""
+        self._begins.add(fn)
+
+    def on_give_up(self, fn: Hook) -> None:
+        """Call `fn()` or `fn(step)` when a step is given up in the middle, to drop its gradients."""
+        self._give_ups.add(fn)
+
+    def shutdown(self) -> None:
+        """Leave the job gracefully, and record whether training has finished."""
+        error = sys.exc_info()[1]
+        if isinstance(error, SystemExit) and not (error.code or isinstance(error, Left | AlreadyFinished)):
+            ended = self.exits_at_end()
+        else:
+            ended = error is None
+        if ended and self.joined and not self.closed:
+            self.bootstrap.end_training()
+        self.leave(ended=ended)
+
+    def exits_at_end(self) -> bool:
+        """Say whether training has finished where the script calls `sys.exit()`: after the last sample."""
+        if self.data_has_ended():
+            return True
+        if self.saves and not (self.closed or self.mailbox.gone):
+            logger.warning(
+                "the script has ended by sys.exit(), and it is not known whether training has finished: a "
+                "replica that is started again now would do everything anew. Call manager.shutdown() before"
+            )
+        return False
+
+    def leave(self, *, ended: bool) -> None:
+        """Leave the job and close all parts; `ended` means that the script has reached its end."""
+        if self.closed:
+            return
+        # If another one was lost since the last step, that may have been the one that would say so.
+        tells = self.saves or (
+            self.committed and (self.errored() is not None or self.participating_rank() == 0)
+        )
+        finished = ended and tells and not self.is_left_out()
+        self.closed = True
+        try:
+            self.finish_step(sys.exc_info()[1])  # an update that the script applied itself may have failed
+            if self.joined and self.mailbox.fatal is None and not self.mailbox.gone:
+                self.step.close(finished=finished)
+        finally:
+            for replica in self.passes.replicas:  # the script may train its model on without this manager
+                replica.remove()
+            self.opened.close()
+
+
+def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None:
+    """A script that ends without `shutdown` leaves in order all the same."""
+    engine = reference()
+    if engine is None:
+        return
+    ended = has_run_to_its_end(script)
+    if ended is None:
+        ended = engine.exits_at_end()
+    engine.leave(ended=ended)
