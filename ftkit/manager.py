@@ -132,7 +132,7 @@ class Manager(DeprecatedManagerNames):
                 f"{type(group).__name__} reduces what is on a GPU only: move the tensor "
                 "there, or give the manager a `pg=ProcessGroupGloo()`"
             )
-        self._engine.step.passes.by_script += tensor.numel() * average
+        self._engine.step.passes.note_averaged(tensor.numel() * average)
         collectives, codec = self._engine.step.collectives, codec_of(should_quantize)
         return collectives.reduce(Collective(collectives, tensor, average=average, codec=codec))
 

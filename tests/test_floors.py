@@ -277,6 +277,18 @@ def test_nobody_writes_the_environment():
     assert not wrong, "\n".join(wrong)
 
 
+def test_only_its_owner_assigns_the_record_of_passes():
+    wrong = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in sources("ftkit")
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and ast.unparse(node.value).endswith("passes")
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
 def test_libraries_do_not_print():
     """A library logs; only what a person started from a terminal prints."""
     wrong = []

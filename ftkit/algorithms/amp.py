@@ -41,7 +41,7 @@ class GradScaler(torch.amp.GradScaler):
             )
         super().__init__(device, **kwargs)
         self._passes = engine_of(manager).passes
-        self._passes.shares_scale = True
+        self._passes.share_scale()
         self._committed = False
         self._lost = False
         """Whether one of several optimizers has lost its step since the last `update`."""

@@ -69,13 +69,13 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
     def average(grads: torch.Tensor) -> None:
         by_script = engine.passes.by_script
         manager.allreduce(grads).wait()
-        engine.passes.by_script = by_script  # those of the parameters are still to come
+        engine.passes.reset_averaged(by_script)  # those of the parameters are still to come
         grads.div_(engine.share())  # by which the average multiplies what comes of them
 
     if len(told) > 1:
         lengths, place = [number >> _KIND_BITS for number in told], manager.participating_rank()
         rows, start = _collect(found.rows, lengths, place)
-        engine.passes.gathered = len(rows), start
+        engine.passes.note_gathered(len(rows), start)
         if len(rows) and manager.allreduce(_bytes(rows), average=False).wait():
             whole = _attach(rows, found.rows, start, average)
             return Gathered(whole, slice(start + found.own.start, start + found.own.stop))

@@ -206,4 +206,4 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
     buckets = cut_buckets([p for p in given if p.requires_grad])
     hand_out(manager, buckets, send(manager, buckets))
-    engine_of(manager).passes.by_script = math.inf
+    engine_of(manager).passes.note_averaged(math.inf)

@@ -117,7 +117,7 @@ class Optimizer(torch.optim.Optimizer):
         self._engine.passes.turns.optimizers.add(self)
         self._engine.on_give_up(self.optimizer.zero_grad)  # a script may drop gradients after `step` only
         known = weakref.ref(self)  # a script may make another one in its place
-        self._engine.passes.ends.append(lambda: _average_what_is_left(known()))
+        self._engine.passes.on_end(lambda: _average_what_is_left(known()))
         for scheduler in schedulers:
             self.register_scheduler(scheduler)
 
@@ -178,7 +178,7 @@ class Optimizer(torch.optim.Optimizer):
                 loss = closure()
         self.committed = False
         if "found_inf" in self.__dict__ and not self._engine.passes.shares_scale:
-            self._engine.passes.shares_scale = True  # or the user knows, from now on
+            self._engine.passes.share_scale()  # or the user knows, from now on
             logger.warning(
                 "torch's GradScaler has a loss scale of its own on each replica, and gradients of different "
                 "scales are averaged once one comes back: use ftkit.GradScaler(manager, device) in its place"
@@ -234,7 +234,7 @@ class Optimizer(torch.optim.Optimizer):
                 what,
             )
         average_gradients(manager, left)
-        passes.by_script = 0.0
+        passes.reset_averaged()
 
     def _update(self) -> None:
         found_inf, grad_scale = self.__dict__.get("found_inf"), self.__dict__.get("grad_scale")

@@ -121,12 +121,7 @@ class Replica:
         if not by_wrapper:
             self._hooks.append(follow_schedules(modules, self._scheduled))
         self._see_what_is_trained()
-        for other in [*self._engine.passes.replicas]:
-            if other.parameters <= self.parameters:  # a script may wrap its model anew
-                other.remove()
-                self._engine.passes.replicas.remove(other)
-        self._engine.passes.replicas.append(self)
-        self._engine.passes.ends.append(self.end)
+        self._engine.passes.add_replica(self, self.end)
         self._engine.on_give_up(self._forget)
 
     def _see_what_is_trained(self) -> None:
@@ -179,30 +174,26 @@ class Replica:
     def watch(self, module: nn.Module) -> None:
         """Start the step in the module's forward, when in training mode, and follow its backward passes."""
         passes = self._engine.passes
-        passes.watched = True
+        passes.watch()
 
         def begun() -> None:
-            passes.num_begun += 1
             self.came = backward_id()
             self._held_back = not self._fsdp_averages()
-            passes.by_hand = self._held_back or not self._enabled
+            passes.begin_backward(accumulates=self._held_back or not self._enabled)
             if self._by_wrapper and not (passes.by_hand or passes.more_follow):
                 number = backward_id()
                 if self._pass is None or self._pass.number != number:
                     self._begin(number)
 
-        def ended() -> None:
-            passes.num_ended += 1
-
         def follow(module: nn.Module, _: object, output: object) -> None:
-            if torch.is_grad_enabled() and not self._in_schedule and not watch_backward(output, begun, ended):
-                passes.num_ended += 1  # nobody will know
+            follows = torch.is_grad_enabled() and not self._in_schedule
+            if follows and not watch_backward(output, begun, passes.end_backward):
+                passes.end_backward()  # nobody will know
 
         def start(module: nn.Module, _: object) -> None:
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
                 self._manager.start_step()
-                passes.num_forwards += 1
-                passes.by_hand = not (self._enabled and self._fsdp_averages())
+                passes.begin_forward(accumulates=not (self._enabled and self._fsdp_averages()))
                 if not self._checked:
                     self._check_hooks()
 
@@ -216,9 +207,9 @@ class Replica:
         passes, self.pipeline = self._engine.passes, step.ranks
         if step.trains:
             self._manager.start_step()
-            passes.num_forwards += 1
-            passes.num_begun += 1
-            passes.by_hand = not (self._enabled and step.is_last)
+            accumulates = not (self._enabled and step.is_last)
+            passes.begin_forward(accumulates=accumulates)
+            passes.begin_backward(accumulates=accumulates)
             if not self._checked:
                 self._check_hooks()
             if step.scales and (passes.more_follow or not self._enabled) and not self._has_told:
@@ -233,7 +224,7 @@ class Replica:
         finally:
             self._in_schedule = False
         if step.trains:
-            passes.num_ended += 1
+            passes.end_backward()
             self._held_back = self._is_sharded and not step.is_last
             self._owes_in = passes.step  # some schedules write gradients themselves, past all hooks
             if not (passes.by_hand or passes.more_follow):

@@ -108,7 +108,7 @@ class Cursor:
         self._num_failed = 0
         """How many batches in a row were not trained on here."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
-        self._engine.passes.drops.append(self._hear_drop)
+        self._engine.passes.on_drop(self._hear_drop)
         self._engine.on_epoch(self._hear_members)
         manager.on_vote(self._check)
         manager.on_commit(self._commit)
@@ -148,7 +148,7 @@ class Cursor:
             # All that was left is skipped. Only a vote moves the place, so that all end here or none does.
             self._forget_draws()
             self._after = start
-            self._engine.passes.computes = False
+            self._engine.passes.skip_gradients()
             if self._manager.should_commit():
                 self._manager.finish_step()
         return None
@@ -210,7 +210,7 @@ class Cursor:
         passes = self._engine.passes
         self._handed.append((part, passes.num_ended))
         self._num_forwards = passes.num_forwards
-        passes.more_follow, passes.stands_in = not part.is_last, not part.mine
+        passes.begin_batch(is_last=part.is_last, stands_in=not part.mine)
 
     def skip(self) -> None:
         """Leave out what was handed out last for good: neither this replica nor another one trains on it."""
@@ -294,7 +294,8 @@ class Cursor:
     def _check(self) -> None:
         """Before a vote: the gradients of all batches of the step must be there, and all at one place."""
         if self._after is not None:
-            self._engine.passes.taken += hash(self._after) >> 8  # of numbers: the same in all processes
+            # The hash of a tuple of numbers is the same in all processes.
+            self._engine.passes.add_position(hash(self._after) >> 8)
         if self._voted or not self.draws or self.lost:
             return
         if self._lacks_gradients():
@@ -302,7 +303,8 @@ class Cursor:
             self._lose("a batch of the step had no backward pass")
         elif self._engine.passes.num_ended:
             self._together = self._num_together()
-            self._engine.passes.taken += self._together  # if only one replica does so, it has left them out
+            # If only one replica discards batches, the vote fails.
+            self._engine.passes.add_position(self._together)
 
     def _hear_drop(self) -> None:
         """A script that was taken for one that accumulates has left out a batch.

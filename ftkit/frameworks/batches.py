@@ -153,7 +153,7 @@ class _ReadBatches:
     def _tell_place(self) -> None:
         """Let the vote compare the places: a script may have left out a batch."""
         if self._num_failed < _TRIES:
-            self._engine.passes.taken += self._place
+            self._engine.passes.add_position(self._place)
 
     def _put_back(self) -> None:
         """The step has failed: not all replicas may have begun it, and they must go on from one place."""

@@ -33,7 +33,11 @@ class Replica(Protocol):
 
 
 class Passes:
-    """Written by the models' wrappers and by who hands out batches; each step begins with a new account."""
+    """The record of the running step's forward and backward passes.
+
+    Wrappers, optimizers and loaders report events through the methods. They may read the attributes, but only
+    this class assigns them.
+    """
 
     def __init__(self) -> None:
         """Nobody tells anything yet."""
@@ -43,9 +47,9 @@ class Passes:
         """Whether a model is wrapped, and so tells of its passes."""
         self.shares_scale = False
         """Whether ftkit's GradScaler keeps the loss scale equal on all replicas, or the user knows of it."""
-        self.ends: list[Callable[[], None]] = []
+        self._ends: list[Callable[[], None]] = []
         """What wrappers and optimizers do when no pass follows in a step; it may be called again."""
-        self.drops: list[Callable[[], None]] = []
+        self._drops: list[Callable[[], None]] = []
         """What loaders do when the script drops gradients that it has computed in the running step."""
         self.replicas: list[Replica] = []
         self.turns = Turns()
@@ -77,6 +81,69 @@ class Passes:
         self.computes = True
         """Whether there are gradients: a step may be made for its vote alone."""
 
+    def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
+        """Register a wrapped model and its `on_end` callback, replacing wrappers of the same parameters."""
+        for other in [*self.replicas]:
+            if other.parameters <= replica.parameters:  # a script may wrap its model again
+                other.remove()
+                self.replicas.remove(other)
+        self.replicas.append(replica)
+        self.on_end(end)
+
+    def on_end(self, fn: Callable[[], None]) -> None:
+        """Call `fn` when no further backward pass follows in a step, possibly more than once."""
+        self._ends.append(fn)
+
+    def on_drop(self, fn: Callable[[], None]) -> None:
+        """Call `fn` when the script discards gradients that it has computed in the running step."""
+        self._drops.append(fn)
+
+    def watch(self) -> None:
+        """Record that a wrapped model reports its passes."""
+        self.watched = True
+
+    def share_scale(self) -> None:
+        """Record that the loss scale is equal on all replicas, or that the user has been warned."""
+        self.shares_scale = True
+
+    def begin_batch(self, *, is_last: bool, stands_in: bool) -> None:
+        """Record that a loader hands out a batch; a batch that `stands_in` has no sample that counts."""
+        self.more_follow, self.stands_in = not is_last, stands_in
+
+    def begin_forward(self, *, accumulates: bool) -> None:
+        """Record a training forward pass; `accumulates` means that the script has disabled averaging."""
+        self.num_forwards += 1
+        self.by_hand = accumulates
+
+    def begin_backward(self, *, accumulates: bool) -> None:
+        """Record that a backward pass has reached the output of a forward pass."""
+        self.num_begun += 1
+        self.by_hand = accumulates
+
+    def end_backward(self) -> None:
+        """Record that the backward pass of a forward pass is complete."""
+        self.num_ended += 1
+
+    def skip_gradients(self) -> None:
+        """Record that this step only votes and computes no gradients."""
+        self.computes = False
+
+    def add_position(self, position: int) -> None:
+        """Add a number that stands for a data position; the vote compares the sum across members."""
+        self.taken += position
+
+    def note_gathered(self, num_rows: int, own_start: int) -> None:
+        """Record the size of an `all_gather` result and the offset of this replica's rows in it."""
+        self.gathered = num_rows, own_start
+
+    def note_averaged(self, num_elements: float) -> None:
+        """Record that the script has averaged so many tensor elements itself."""
+        self.by_script += num_elements
+
+    def reset_averaged(self, num_elements: float = 0.0) -> None:
+        """Set that count back after ftkit has averaged tensors that are not the script's."""
+        self.by_script = num_elements
+
     def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
         """Say whether a backward pass comes through another wrapped model that shares the parameter."""
         return replica.came != number and any(
@@ -87,10 +154,10 @@ class Passes:
         """The script drops its gradients."""
         if self.num_ended and not self.dropped:
             self.dropped = True
-            for drop in self.drops:
+            for drop in self._drops:
                 drop()
 
     def end(self) -> None:
         """No backward pass follows in this step: average what has not been."""
-        for end in self.ends:
+        for end in self._ends:
             end()
