@@ -55,7 +55,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
             self.scaler = self._prepared.scaler(scaler)
         self._trackers_wanted: tuple[Any, Any] | None = None
         self._take_place()
-        engine_of(self.manager).on_epoch(self._take_place)
+        engine_of(self.manager).on_quorum(self._take_place)
 
     @property
     def manager(self) -> Manager:
@@ -159,7 +159,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def _ask(self, question: Callable[[torch.Tensor], torch.Tensor], tensors: Any) -> Any:
         if not self._prepared.is_training():
             return tensors
-        if not self.manager.epoch:  # before the first step nobody knows how many replicas there are
+        if not self.manager.quorum_id:  # before the first step nobody knows how many replicas there are
             self.manager.join()
         answers = recursively_apply(question, tensors, error_on_other_type=True)
         self._take_place()  # others may have been lost

@@ -58,7 +58,7 @@ class GroupError(FtkitError):
 
 
 class Aborted(GroupError):
-    """The process group was aborted on purpose; the step is repeated in the next epoch."""
+    """The process group was aborted on purpose; the step is repeated in the next quorum."""
 
 
 class HealError(FtkitError):
@@ -66,7 +66,7 @@ class HealError(FtkitError):
 
 
 class QuorumTimeout(FtkitError):
-    """No epoch formed within the time allowed; the message says what was being waited for."""
+    """No quorum formed within the time allowed; the message says what was being waited for."""
 
 
 class Left(SystemExit):

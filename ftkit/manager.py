@@ -93,14 +93,14 @@ class Manager(DeprecatedManagerNames):
     # -- the step ----------------------------------------------------------------------------------
 
     def start_step(self) -> int:
-        """Begin a step: be in an epoch, and healed. Costs nothing while nothing changes; idempotent.
+        """Begin a step: be in a quorum, and healed. Costs nothing while nothing changes; idempotent.
 
         Returns how many steps were committed before it: the same on all replicas, also on one that has just
         been healed. Set by it what depends on the step, not by a `current_step()` that was read before.
 
         Raises:
             Left: this group was drained or got SIGTERM; a SystemExit with code 0.
-            QuorumTimeout: no epoch formed within `quorum_timeout`.
+            QuorumTimeout: no quorum formed within `quorum_timeout`.
             StepFailed: the step failed more than `max_retries` times in a row.
             StateDiffers: this replica's state differed from the others' twice in a row.
             FtkitError: the job refuses this member.
@@ -108,7 +108,7 @@ class Manager(DeprecatedManagerNames):
         return self._engine.start_step()
 
     def join(self) -> None:
-        """Be in an epoch, and healed, without beginning a step; idempotent. Raises like `start_step`."""
+        """Be in a quorum, and healed, without beginning a step; idempotent. Raises like `start_step`."""
         self._engine.join()
 
     start_quorum = start_step
@@ -150,12 +150,12 @@ class Manager(DeprecatedManagerNames):
         ranks of each group call this, and say so by `by_all_ranks`.
         """
         self._engine.refuse_in_local_training()
-        if not self.epoch:
+        if not self.quorum_id:
             self.join()
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
-        by_all_ranks, before = by_all_ranks or self.settings.group_world_size == 1, self.epoch
+        by_all_ranks, before = by_all_ranks or self.settings.group_world_size == 1, self.quorum_id
         averages = self._engine.step.average(own, weight, by_all_ranks=by_all_ranks)
-        if self.epoch != before:  # others are lost, perhaps the one that was to save this step
+        if self.quorum_id != before:  # others are lost, perhaps the one that was to save this step
             self._engine.saves = self._engine.committed and self.participating_rank() == 0
         return averages
 
@@ -169,7 +169,7 @@ class Manager(DeprecatedManagerNames):
         self._engine.step.set_weight(w)
 
     def should_commit(self) -> bool:
-        """Vote: True on every member of the epoch, or on none. The update is due after a True."""
+        """Vote: True on every member of the quorum, or on none. The update is due after a True."""
         return self._engine.should_commit()
 
     def finish_step(self, error: BaseException | None = None) -> None:
@@ -198,27 +198,32 @@ class Manager(DeprecatedManagerNames):
         return self._engine.step.batches_committed
 
     @property
+    def quorum_id(self) -> int:
+        """The id of the running step's quorum, 0 before the first."""
+        return self._engine.quorum_id
+
+    @property
     def epoch(self) -> int:
-        """The id of the running step's epoch, 0 before the first."""
-        return self._engine.epoch
+        """The older name of `quorum_id`; it does not count passes over the data."""
+        return self.quorum_id
 
     @property
     def version(self) -> Version:
-        """The version of the live state: the epoch of its last commit, and the step."""
+        """The version of the live state: the quorum of its last commit, and the step."""
         return self._engine.step.rank.version
 
     def members(self) -> tuple[str, ...]:
         """Return the names of the replica groups in the running step, in the order of their ranks.
 
         Raises:
-            FtkitError: this one is in no epoch yet; so do `num_participants` and `participating_rank`.
+            FtkitError: this one is in no quorum yet; so do `num_participants` and `participating_rank`.
         """
-        self._engine.need_epoch()
-        return self._engine.step.epochs.members()
+        self._engine.need_quorum()
+        return self._engine.step.quorums.members()
 
     def num_participants(self) -> int:
         """Return how many replica groups contribute to the running step."""
-        self._engine.need_epoch()
+        self._engine.need_quorum()
         return self._engine.step.num_replicas()
 
     def participating_rank(self) -> int:
@@ -226,11 +231,11 @@ class Manager(DeprecatedManagerNames):
         return self._engine.participating_rank()
 
     def is_participating(self) -> bool:
-        """Say whether this group contributes: it does in every epoch it is in, since it heals at once."""
+        """Say whether this group contributes: it does in every quorum it is in, since it heals at once."""
         return self._engine.step.rank.plan is not None
 
     def is_checkpoint_writer(self) -> bool:
-        """Say whether this rank is the one that should write checkpoints: one in each epoch."""
+        """Say whether this rank is the one that should write checkpoints: one in each quorum."""
         return self.settings.group_rank == 0 and self._engine.saves and not self._engine.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
@@ -314,7 +319,7 @@ class Manager(DeprecatedManagerNames):
         self._engine.heals.add(fn)
 
     def on_event(self, fn: Callable[[TimelineEvent], None]) -> None:
-        """Call `fn` with each event of the timeline: epochs, aborts, heals, first commits."""
+        """Call `fn` with each event of the timeline: quorums, aborts, heals, first commits."""
         self._engine.timeline.subscribers.append(fn)
 
     # -- the end -----------------------------------------------------------------------------------

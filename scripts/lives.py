@@ -47,9 +47,9 @@ class Job(LocalJob):
         assert newest is not None, "it has trained"
         return newest
 
-    def wait_training(self, names: list[str], steps: int, after_epoch: int = 0) -> None:
-        """Wait until these groups, and no others, have committed so many steps in a new epoch."""
-        self.wait_for(lambda: self.history.together(names, after_epoch), f"{', '.join(names)} to train")
+    def wait_training(self, names: list[str], steps: int, after_quorum: int = 0) -> None:
+        """Wait until these groups, and no others, have committed so many steps in a new quorum."""
+        self.wait_for(lambda: self.history.together(names, after_quorum), f"{', '.join(names)} to train")
         reached = self.newest().step
         self.wait_for(lambda: self.newest().step >= reached + steps, f"{steps} steps")
 
@@ -61,7 +61,7 @@ def live_once(job: Job, rng: random.Random, *, lose_etcd: bool) -> str:
     thaw = {name: job.victim(name).strike(rng.choice(("freeze", "freeze-trainer"))) for name in frozen}
     if frozen and rng.random() < 0.7:  # they go on without them
         job.wait_training(killed, rng.randint(1, 3 * CHECKPOINT_EVERY), job.newest().epoch)
-    epoch = job.newest().epoch
+    quorum_id = job.newest().epoch
     for name in killed:
         job.kill(name, rng.choice(("kill", "lose-machine")))
     if lose_etcd:
@@ -73,7 +73,7 @@ def live_once(job: Job, rng: random.Random, *, lose_etcd: bool) -> str:
     for name in killed:
         job.start_again(name)
     job.wait_for(lambda: not job.lasting, "the stragglers' moments")
-    job.wait_training(list(job.names), CHECKPOINT_EVERY + 1, epoch)
+    job.wait_training(list(job.names), CHECKPOINT_EVERY + 1, quorum_id)
     return f"killed {len(killed)}, thawed {len(frozen)}{', etcd emptied' if lose_etcd else ''}"
 
 

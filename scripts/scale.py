@@ -45,7 +45,7 @@ DEATH_S = 2.0
 TOLERANCE = 1.1
 """Of what is allowed per second: the time that is measured begins and ends between two keep-alives."""
 SLACK = 5
-"""All but so many must be there before the first epoch: a job that grows one by one is another story."""
+"""All but so many must be there before the first quorum: a job that grows one by one is another story."""
 
 Row = dict[str, float]
 Counter = dict[str, float]
@@ -95,7 +95,7 @@ class Workers:
         self.members: list[list[str]] = [[] for _ in range(num)]
         self.trouble: list[str] = []
         self._held: dict[int, int] = {}
-        self._epochs: dict[tuple[int, int], dict[int, tuple[int, float]]] = {}
+        self._quorums: dict[tuple[int, int], dict[int, tuple[int, float]]] = {}
         self._switched = 0
         spawn = multiprocessing.get_context("spawn")
         pipes = [spawn.Pipe() for _ in range(num)]
@@ -138,13 +138,13 @@ class Workers:
                     yield index, news
 
     def _last(self) -> str:
-        return str({at: sum(n for n, _ in by.values()) for at, by in list(self._epochs.items())[-3:]})
+        return str({at: sum(n for n, _ in by.values()) for at, by in list(self._quorums.items())[-3:]})
 
     def _note(self, index: int, news: dict[str, Any]) -> None:
         if "trouble" in news:
             self.trouble.append(news["trouble"])
         elif "epoch" in news:
-            by = self._epochs.setdefault((news["epoch"], news["seats"]), {})
+            by = self._quorums.setdefault((news["epoch"], news["seats"]), {})
             count, at = by.get(index, (0, 0.0))
             by[index] = (max(count, news["members"]), max(at, news["at"]))
             ready = sum(count for count, _ in by.values()) == news["seats"]
@@ -154,17 +154,17 @@ class Workers:
                 self.order(boundary=self._switched)
 
     def wait_together(self, timeout_s: float) -> tuple[int, float]:
-        """Wait until all members are in one epoch of them all; return it, and when the last one knew it."""
+        """Wait until all members are in one quorum of them all; return it, and when the last one knew it."""
         wanted = sum(len(names) for names in self.members)
         for _, news in self.wait("epoch", timeout_s):
-            by = self._epochs[(news["epoch"], news["seats"])]
+            by = self._quorums[(news["epoch"], news["seats"])]
             if news["seats"] == wanted == sum(count for count, _ in by.values()):
                 return news["epoch"], max(at for _, at in by.values())
         raise AssertionError("unreachable")
 
-    def newest_epoch(self) -> int:
-        """Return the newest epoch that anybody has told of."""
-        return max((epoch for epoch, _ in self._epochs), default=0)
+    def newest_quorum(self) -> int:
+        """Return the newest quorum that anybody has told of."""
+        return max((quorum_id for quorum_id, _ in self._quorums), default=0)
 
     def wait_held(self, num: int, timeout_s: float) -> None:
         """Wait until so many member keys stand."""
@@ -211,7 +211,7 @@ def measure(num: int, args: argparse.Namespace) -> Row:
             workers.wait_held(min(num, first + WAVE), 600.0)
         held = time.monotonic()
         _, known = workers.wait_together(600.0)
-        say(f"{num} members: {held - began:.1f} s to start, in one epoch after {known - began:.1f} s")
+        say(f"{num} members: {held - began:.1f} s to start, in one quorum after {known - began:.1f} s")
         row: Row = {"members": num}
         time.sleep(SETTLE_S)
         for part in (steady, deaths, joiners):
@@ -278,7 +278,7 @@ def joiners(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse
     many = min(args.joiners, len(names))
     before = figures(etcd)
     began = time.monotonic()
-    first = workers.newest_epoch()
+    first = workers.newest_quorum()
     workers.start([f"joiner-{i:05d}" for i in range(many)])
     last, known = workers.wait_together(300.0)
     return {

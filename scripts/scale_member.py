@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from ftkit.core import events as ev
-from ftkit.core.model import Epoch, JobConfig, Policy, Record
+from ftkit.core.model import JobConfig, Policy, Quorum, Record
 from ftkit.core.rank import Phase, Rank
 from ftkit.etcd import channel
 from ftkit.etcd.client import Etcd, EtcdSettings
@@ -61,12 +61,12 @@ class Crowd:
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, name="loop", daemon=True).start()
         self.boundary = 0
-        """The epoch that all its members are ready to enter, as a vote has said."""
+        """The quorum that all its members are ready to enter, as a vote has said."""
         self._lock = threading.Lock()
         self._known: Counter[int] = Counter()
-        """Of each epoch, how many of its members here know it."""
+        """Of each quorum, how many of its members here know it."""
         self._own: dict[int, int] = {}
-        """Of each epoch, how many members it has here."""
+        """Of each quorum, how many members it has here."""
         self._held = 0
 
     def tell(self, **news: Any) -> None:
@@ -100,16 +100,16 @@ class Crowd:
             held = self._held
         self.tell(held=held)
 
-    def knows(self, epoch: Epoch) -> None:
-        """A member can enter an epoch, or is in it; tell when all its members here can."""
+    def knows(self, quorum: Quorum) -> None:
+        """A member can enter a quorum, or is in it; tell when all its members here can."""
         now = time.monotonic()
         with self._lock:
-            if epoch.id not in self._own:
-                self._own[epoch.id] = sum(seat.replica_id in self.members for seat in epoch.seats)
-            self._known[epoch.id] += 1
-            count = self._known[epoch.id]
-        if count == self._own[epoch.id]:
-            self.tell(epoch=epoch.id, seats=len(epoch.seats), members=count, at=now)
+            if quorum.id not in self._own:
+                self._own[quorum.id] = sum(seat.replica_id in self.members for seat in quorum.seats)
+            self._known[quorum.id] += 1
+            count = self._known[quorum.id]
+        if count == self._own[quorum.id]:
+            self.tell(epoch=quorum.id, seats=len(quorum.seats), members=count, at=now)
 
 
 class Simulated:
@@ -183,17 +183,17 @@ class Simulated:
         if following is not None and following.id <= self.crowd.boundary:
             self._step(following)
             self._go_on()
-        elif self.rank.joins and self.rank.epoch is not None and self.rank.epoch.id <= self.crowd.boundary:
+        elif self.rank.joins and self.rank.quorum is not None and self.rank.quorum.id <= self.crowd.boundary:
             self._go_on()
 
     def _on_effect(self, effect: ev.RankEffect) -> None:
         if isinstance(effect, ev.Offer):
-            self._offered = effect.epoch.id
-            if self.rank.offer(effect.epoch):
-                self.crowd.knows(effect.epoch)
-                if effect.epoch.after == 0:
+            self._offered = effect.quorum.id
+            if self.rank.offer(effect.quorum):
+                self.crowd.knows(effect.quorum)
+                if effect.quorum.after == 0:
                     self._go_on()
-        elif isinstance(effect, ev.AbortWork) and self.rank.fail(effect.why, epoch=effect.epoch):
+        elif isinstance(effect, ev.AbortWork) and self.rank.fail(effect.why, quorum_id=effect.quorum_id):
             self._go_on()
 
     def _go_on(self) -> None:
@@ -202,23 +202,23 @@ class Simulated:
         rank.apply_group_status(rank.group_status(now), now)
         if rank.phase is Phase.OUT:
             self._core.post(rank.want(offered=self._offered))
-        elif rank.phase is Phase.MEETING and rank.epoch is not None:
-            newest = max(rank.epoch.newest(), rank.version)
+        elif rank.phase is Phase.MEETING and rank.quorum is not None:
+            newest = max(rank.quorum.newest(), rank.version)
             rank.version = newest
-            rank.met([1, 0, 0, 0, *rank.loop.greeting(), *len(rank.epoch.seats) * newest])
+            rank.met([1, 0, 0, 0, *rank.loop.greeting(), *len(rank.quorum.seats) * newest])
             rank.phase = Phase.READY
-            entered = rank.epoch.id
+            entered = rank.quorum.id
             self._step(None)
             self._core.post(ev.Entered(entered, rank.version))
 
-    def _step(self, following: Epoch | None) -> None:
-        """Commit a step, with which all enter the next epoch if there is one."""
+    def _step(self, following: Quorum | None) -> None:
+        """Commit a step, with which all enter the next quorum if there is one."""
         rank = self.rank
-        assert rank.epoch is not None, "at work"
+        assert rank.quorum is not None, "at work"
         rank.begin()
         rank.loop.end(0)
         rank.ballot(ok=True, ready=following)
-        newest = (following or rank.epoch).id
+        newest = (following or rank.quorum).id
         rank.conclude([0, newest, -newest, 0])
         rank.applied()
 

@@ -21,7 +21,7 @@ from simulation.run import draw_any, run
 def try_seed(seed: int) -> tuple[int, str, int, int]:
     """Run one seed; return its violation, if any, and how much was done."""
     outcome = run(draw_any(seed))
-    return seed, outcome.violation, outcome.num_commits, outcome.num_epochs
+    return seed, outcome.violation, outcome.num_commits, outcome.num_quorums
 
 
 def try_seeds(seeds: range, workers: int) -> Iterator[tuple[int, str, int, int]]:
@@ -47,16 +47,16 @@ def main() -> int:
         outcome = run(draw_any(arguments.seed), keep_story=True)
         if arguments.story or outcome.violation:
             print(outcome)
-        print(f"{outcome.num_commits} commits, {outcome.num_epochs} epochs, {outcome.seconds:.1f} s")
+        print(f"{outcome.num_commits} commits, {outcome.num_quorums} quorums, {outcome.seconds:.1f} s")
         return int(bool(outcome.violation))
     return soak(range(arguments.start, arguments.start + arguments.seeds), arguments.workers, arguments.most)
 
 
 def soak(seeds: range, workers: int, most: int) -> int:
     """Run all seeds with some progress; tell the story of the first that fails."""
-    begun, failed, commits, epochs = time.monotonic(), [], 0, 0
-    for done, (seed, violation, num_commits, num_epochs) in enumerate(try_seeds(seeds, workers), 1):
-        commits, epochs = commits + num_commits, epochs + num_epochs
+    begun, failed, commits, quorums = time.monotonic(), [], 0, 0
+    for done, (seed, violation, num_commits, num_quorums) in enumerate(try_seeds(seeds, workers), 1):
+        commits, quorums = commits + num_commits, quorums + num_quorums
         if violation:
             failed.append(seed)
             print(f"seed {seed}: {violation.splitlines()[0]}", flush=True)
@@ -64,8 +64,8 @@ def soak(seeds: range, workers: int, most: int) -> int:
                 break
         if done % 500 == 0:
             rate = done / (time.monotonic() - begun)
-            print(f"{done} seeds, {commits} commits, {epochs} epochs, {rate:.0f} seeds/s", flush=True)
-    print(f"{len(failed)} of {done} seeds failed; {commits} commits in {epochs} epochs")
+            print(f"{done} seeds, {commits} commits, {quorums} quorums, {rate:.0f} seeds/s", flush=True)
+    print(f"{len(failed)} of {done} seeds failed; {commits} commits in {quorums} quorums")
     if failed:
         print(run(draw_any(min(failed)), keep_story=True))
         print(f"again: python scripts/simulate.py --seed {min(failed)} --story")

@@ -351,12 +351,12 @@ def main(argv: list[str] | None = None) -> None:
         for batch in loader if manager.current_step() < args.steps else ():
             if args.log_samples:
                 journal.write(
-                    "draw", epoch=manager.epoch, step=manager.current_step() + 1, samples=loader.indices
+                    "draw", epoch=manager.quorum_id, step=manager.current_step() + 1, samples=loader.indices
                 )
             attempt = manager.current_step() + 1
             loss = train_step(batch)
             journal.write(
-                "step", epoch=manager.epoch, step=attempt, committed=steps.committed,
+                "step", epoch=manager.quorum_id, step=attempt, committed=steps.committed,
                 members=manager.members(), loss=loss, version=str(manager.version),
             )  # fmt: skip
             time.sleep(max(0.0, begun + args.step_time - time.monotonic()))
@@ -368,7 +368,7 @@ def main(argv: list[str] | None = None) -> None:
             if args.eval_every and (attempt % args.eval_every == 0 or attempt >= args.steps):
                 with torch.no_grad():
                     held_out_loss = model(held_out_batch).item()
-                journal.write("eval", epoch=manager.epoch, step=attempt, loss=held_out_loss)
+                journal.write("eval", epoch=manager.quorum_id, step=attempt, loss=held_out_loss)
                 print(f"step {attempt}: loss {loss:.3f}, held out {held_out_loss:.3f}")
             if attempt % args.checkpoint_every == 0:
                 save()

@@ -120,13 +120,13 @@ def _others(job: Job, name: str) -> list[str] | None:
 
 
 def holders_of_state(job: Job) -> list[str]:
-    """Name the live members of the epoch that brought its state, or have committed a step in it since."""
-    if job.epoch is None:
+    """Name the live members of the quorum that brought its state, or have committed a step in it since."""
+    if job.quorum is None:
         return []
-    newest, holders = job.epoch.newest(), []
-    for name, life, version in job.epoch.seats:
+    newest, holders = job.quorum.newest(), []
+    for name, life, version in job.quorum.seats:
         record, told = job.members.get(name), job.stats.get(name)
-        has_stepped = told is not None and told.incarnation == life and told.epoch >= job.epoch.id
+        has_stepped = told is not None and told.incarnation == life and told.epoch >= job.quorum.id
         if record is not None and record.incarnation == life and (version == newest or has_stepped):
             holders.append(name)
     return holders

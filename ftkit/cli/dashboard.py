@@ -1,6 +1,6 @@
 """Show a job live: in a browser, or with --terminal right here.
 
-Who is a member and in which state, steps and times, the epoch and why it was formed, why there is no quorum,
+Who is a member and in which state, steps and times, the quorum and why it was formed, why there is no quorum,
 and what has happened. It only reads etcd, by watching it, so any number of browsers may look.
 
 There is no password: by default only this machine can reach it. From elsewhere, rather than listening on

@@ -6,7 +6,7 @@ a growing delay; exit 0 means done, exit 2 (a wrong setting, another model, a ta
 SIGTERM or Ctrl-C asks all groups to leave at a step boundary, a second one kills them. No process outlives
 the launch.
 
-It says what the groups wait for, when the first epoch (one agreed set of them) has formed, and when a group
+It says what the groups wait for, when the first quorum (one agreed set of them) has formed, and when a group
 that had failed trains again.
 
 Each rank finds in its environment its group's name, FTKIT_REPLICA_ID, and number, FTKIT_REPLICA_INDEX: 0, 1,

@@ -22,10 +22,10 @@ Fault tolerant PyTorch training over etcd.
 
   ftkit demo                                    see it survive, on this machine
   ftkit launch --groups 2 -- train.py           run two replica groups, restart what fails
-  ftkit status                                  who trains, in which epoch, and if not, why not
+  ftkit status                                  who trains, in which quorum, and if not, why not
   ftkit doctor                                  check etcd, settings and this machine
 
-An epoch is one agreed set of replica groups that train together, not a pass over the data.
+A quorum is one agreed set of replica groups that train together, not a pass over the data.
 `ftkit COMMAND --help` explains a command with examples.
 """
 
@@ -33,8 +33,8 @@ An epoch is one agreed set of replica groups that train together, not a pass ove
 COMMANDS = {
     "demo": "watch training survive failures on this machine",
     "launch": "run replica groups as local processes, restart those that fail",
-    "status": "show who is in, the epoch and step, and why there is no quorum",
-    "watch": "follow epochs, arrivals, departures and aborts as they happen",
+    "status": "show who is in, the quorum and step, and why there is no quorum",
+    "watch": "follow quorums, arrivals, departures and aborts as they happen",
     "dashboard": "a live view of the job in the browser or the terminal",
     "drain": "ask a replica group to leave at its next step boundary",
     "evict": "throw a replica group out at once",

@@ -1,7 +1,7 @@
-"""Show how a job is doing: who is in, which epoch and step, who heals from whom.
+"""Show how a job is doing: who is in, which quorum and step, who heals from whom.
 
-An epoch is one agreed set of replica groups that train together, not a pass over the data.
-The members of an epoch take each step together, so that it has one step. Their other figures are published
+A quorum is one agreed set of replica groups that train together, not a pass over the data.
+The members of a quorum take each step together, so that it has one step. Their other figures are published
 every few seconds (--stats-interval of `ftkit launch`), and `told` says how old they are. With local training
 it shows rounds and inner steps; of groups with several ranks, for which one the others wait.
 When nobody trains it says why, with the reason that the replica groups themselves wait for.

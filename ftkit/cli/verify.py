@@ -1,8 +1,8 @@
 """Check from the logs of all trainers that nothing was lost.
 
 Reads the JSON lines that `scripts/train_lm.py --log-jsonl DIR` writes, one file per rank, and decides:
-is there one state per version; do committed steps rise by one and epochs only rise; did nobody commit in an
-epoch that was superseded; was each sample used once per pass over the data; did no survivor end with an
+is there one state per version; do committed steps rise by one and quorums only rise; did nobody commit in a
+quorum that was superseded; was each sample used once per pass over the data; did no survivor end with an
 error; was no wait too long. What a log does not tell (hashes, samples) is shown as not checked.
 """
 

@@ -1,7 +1,7 @@
-"""Follow a job live: epochs, arrivals, departures, aborts and requests, one line each.
+"""Follow a job live: quorums, arrivals, departures, aborts and requests, one line each.
 
-An epoch is one agreed set of replica groups that train together, not a pass over the data.
-It begins with the last epochs of the job's history and the groups that are there now.
+A quorum is one agreed set of replica groups that train together, not a pass over the data.
+It begins with the last quorums of the job's history and the groups that are there now.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit watch`."""
     add_json(parser)
     parser.add_argument(
-        "--history", type=int, default=10, metavar="N", help="past epochs to begin with (default: 10)"
+        "--history", type=int, default=10, metavar="N", help="past quorums to begin with (default: 10)"
     )
-    parser.add_argument("--tickets", action="store_true", help="show also who asks for a new epoch")
+    parser.add_argument("--tickets", action="store_true", help="show also who asks for a new quorum")
     parser.add_argument("--for", dest="for_s", type=float, metavar="S", help="end after S seconds")
     add_connection(parser)
 

@@ -43,7 +43,7 @@ class DeprecatedManagerNames:
     is_left_out = _Forward()
     note_merge = _Forward()
     num_contributors = _Forward()
-    on_epoch = _Forward()
+    on_epoch = _Forward("on_quorum")
     on_give_up = _Forward()
     passes = _Forward()
     reduce_bucket = _Forward()

@@ -17,7 +17,7 @@ _ORDERED = (
     ("suspect_grace", "collective_timeout", True, "a suspect must be given up before the collective does"),
     ("rendezvous_timeout", "join_timeout", False, "a failed rendezvous must end before the next is given up"),
     ("rendezvous_timeout", "heal_timeout", False, "healing takes longer than meeting"),
-    ("join_timeout", "quorum_timeout", False, "the wait for one member is part of the wait for the epoch"),
+    ("join_timeout", "quorum_timeout", False, "the wait for one member is part of the wait for the quorum"),
 )
 """Pairs (lower, higher, whether they must differ, why)."""
 

@@ -128,7 +128,7 @@ class Settings:
     )
     min_replicas: int = _setting("fewest replica groups that may commit a step", values.whole(1), 1)
     max_replicas: int = _setting(
-        "most replica groups in an epoch, the others wait as spares; 0: no limit", values.whole(0), 0
+        "most replica groups in a quorum, the others wait as spares; 0: no limit", values.whole(0), 0
     )
     bind: str = _setting(
         "address to listen on",
@@ -162,7 +162,7 @@ class Settings:
         "MB/s; of a peer that sends the live state slower, the log warns; 0: never", values.whole(0), 0
     )
     join_timeout: float = _setting(
-        "longest wait for the members of an epoch to ask for the next one, before going without them",
+        "longest wait for the members of a quorum to ask for the next one, before going without them",
         values.seconds(above=0),
         shown="`timeout`",
     )
@@ -189,7 +189,7 @@ class Settings:
         90.0,
     )
     quorum_timeout: float = _setting(
-        "longest total wait for an epoch, then training ends with an error", values.seconds(above=0), 3600.0
+        "longest total wait for a quorum, then training ends with an error", values.seconds(above=0), 3600.0
     )
     progress_timeout: float | None = _setting(
         "a trainer without progress for this long is killed; `off`: never",

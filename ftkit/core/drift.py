@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftkit.core.heal_plan import Plan
-from ftkit.core.model import Epoch
+from ftkit.core.model import Quorum
 
 
 class Held(NamedTuple):
@@ -48,11 +48,11 @@ def choose(held: Sequence[Held]) -> int:
     return min({state.digest for state in held if state.digest}, key=order)
 
 
-def without_drifted(made: Plan, epoch: Epoch, replica_id: str, held: Sequence[Held]) -> Plan:
+def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[Held]) -> Plan:
     """Let those heal, too, whose state is not the right one (I10); `held` is in the order of the seats."""
     right = choose(held)
-    whole = {seat.replica_id for seat, state in zip(epoch.seats, held, strict=True) if state.digest == right}
-    ids = [seat.replica_id for seat in epoch.seats]
+    whole = {seat.replica_id for seat, state in zip(quorum.seats, held, strict=True) if state.digest == right}
+    ids = [seat.replica_id for seat in quorum.seats]
     return msgspec.structs.replace(
         made,
         sources=tuple(r for r in ids if r in whole),

@@ -12,7 +12,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from ftkit.core.model import FRESH, Abort, Departed, Epoch, Finished, Record, Run, Ticket, Version
+from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, Run, Ticket, Version
 
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
 """A part of the prefix. `epoch`, `abort` and `finished` are single keys, each with the name ""."""
@@ -24,7 +24,7 @@ class Changed(msgspec.Struct, frozen=True):
     section: Section
     name: str
     value: object
-    """Record, Ticket, Epoch, Abort, Departed, Control or Finished, as the section says."""
+    """Record, Ticket, Quorum, Abort, Departed, Control or Finished, as the section says."""
     revision: int = 0
     """When it was written: its mod revision."""
 
@@ -39,69 +39,69 @@ class Listed(msgspec.Struct, frozen=True):
 class Ready(msgspec.Struct, frozen=True, kw_only=True):
     """All ranks of the group are connected.
 
-    `running` is set when a new keeper takes over from a dead one: the epoch that the ranks were offered last,
+    `running` is set when a new keeper takes over from a dead one: the quorum last offered to the ranks,
     even if they have left it. What they said of it follows at once: `Entered`, `Want` or `Goodbye`.
     """
 
     record: Record
-    running: Epoch | None = None
+    running: Quorum | None = None
     run: Run = Run()
 
 
 class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
-    """All ranks ask for the next epoch: they stand at a step boundary, and have left the one they were in.
+    """All ranks ask for the next quorum: they stand at a step boundary, and have left the one they were in.
 
     Each rank says it for itself; the keeper makes one of all and hands that to the machine.
     """
 
     version: Version
     failed: str = ""
-    """Why the epoch that they left is over; empty when they were in none."""
+    """Why the quorum that they left is over; empty when they were in none."""
     left: int = 0
-    """The newest epoch that they have been in: they do not go on from it any more, nor from one before."""
+    """The newest quorum that they have been in: they do not go on from it any more, nor from one before."""
     shrink_only: bool = False
     few_will_do: bool = False
     """As in `Ticket`."""
     unreached: tuple[str, ...] = ()
-    """Members whose machines a rank could not reach when the last epoch came to nothing.
+    """Members whose machines a rank could not reach when the last quorum came to nothing.
 
     It asks again when that changes.
     """
     offered: int | None = None
-    """The newest epoch that the ranks had been offered when they asked; None when they do not say.
+    """The newest quorum that the ranks had been offered when they asked; None when they do not say.
 
     A wish that crosses an offer on its way to the keeper is void: the ranks will find the offer. Ranks that
     have thrown an offer away count it here, and give a reason in `failed`.
     """
 
-    def may_take(self, epoch: Epoch) -> bool:
-        """Say whether an epoch has taken the place of the one that the ranks have just given up.
+    def may_take(self, quorum: Quorum) -> bool:
+        """Say whether a quorum has taken the place of the one that the ranks have just given up.
 
         To ask for yet another would end it for those who wait in it: they would do the same, in turn.
         """
-        return self.offered is not None and self.offered < epoch.id and self.left < epoch.after
+        return self.offered is not None and self.offered < quorum.id and self.left < quorum.after
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
-    """The ranks are in this epoch, which they were offered while they were in another or in none.
+    """The ranks are in this quorum, which they were offered while they were in another or in none.
 
     `version` is a state that all its members have reached, once there is one: after the first committed step,
     or once local training has begun.
     """
 
-    epoch: int
+    quorum_id: int
     version: Version | None = None
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
-    """A rank has found that this epoch does not work any more; the other ranks of its group may not know."""
+    """A rank has found that this quorum does not work any more; the other ranks of its group may not know."""
 
-    epoch: int
+    quorum_id: int
     why: str
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
-    """The ranks are to leave; they train on until an epoch without them is ready, if that comes soon.
+    """The ranks are to leave; they train on until a quorum without them is ready, if that comes soon.
 
     Or, if nobody has `asked` them to, they have come to their end, and only stand aside.
     """
@@ -128,7 +128,7 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     how: str = "left"
     version: Version = FRESH
     planned: bool = False
-    """The others have gone on to the next epoch at the same vote."""
+    """The others have gone on to the next quorum at the same vote."""
     finished: bool = False
 
 
@@ -151,7 +151,7 @@ class Vanished(msgspec.Struct, frozen=True):
 
 
 class ProposalFailed(msgspec.Struct, frozen=True):
-    """The epoch key had changed since; the watch will show how."""
+    """The quorum key had changed since; the watch will show how."""
 
 
 class Silence(msgspec.Struct, frozen=True):
@@ -201,21 +201,21 @@ class Depart(msgspec.Struct, frozen=True):
 
 
 class PutAbort(msgspec.Struct, frozen=True):
-    """To etcd: put `abort` unless one for this or a later epoch stands there."""
+    """To etcd: put `abort` unless one for this or a later quorum stands there."""
 
     abort: Abort
 
 
-class PutEpoch(msgspec.Struct, frozen=True):
+class PutQuorum(msgspec.Struct, frozen=True):
     """To etcd: if `epoch` has the mod revision `revision` (0: absent), put it, and a copy in the timeline.
 
-    `absent`: and if none of these member keys exists (those whom the epoch replaces without proof of death).
+    `absent`: and if none of these member keys exists (those whom the quorum replaces without proof of death).
     Training goes on, so `finished` is deleted.
-    `by_time`: etcd has lost epochs of this job, so let its number be at least `number_by_time` (I9).
+    `by_time`: etcd has lost quorums of this job, so let its number be at least `number_by_time` (I9).
     Answer `ProposalFailed` when it was not so. The put itself is shown by the watch.
     """
 
-    epoch: Epoch
+    quorum: Quorum
     revision: int
     absent: tuple[str, ...] = ()
     by_time: bool = False
@@ -234,19 +234,19 @@ class AckControl(msgspec.Struct, frozen=True):
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
-    """To the ranks: meet the members of this epoch, whose records these are, and enter it.
+    """To the ranks: meet the members of this quorum, whose records these are, and enter it.
 
-    Ranks at work enter it at the vote in which all members of their epoch are ready to; see `Epoch.after`.
+    Ranks at work enter it at the vote in which all members of their quorum are ready to; see `Quorum.after`.
     """
 
-    epoch: Epoch
+    quorum: Quorum
     records: Mapping[str, Record]
 
 
 class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
-    """To the ranks: this epoch is over, abort the work in flight."""
+    """To the ranks: this quorum is over, abort the work in flight."""
 
-    epoch: int
+    quorum_id: int
     why: str
     left_out: bool = False
     """The others have gone on without this group: what it has in flight cannot be salvaged."""
@@ -255,12 +255,12 @@ class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
 class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
     """To the ranks: these members' keys vanished without proof of death (empty: all are back)."""
 
-    epoch: int
+    quorum_id: int
     names: tuple[str, ...]
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
-    """To the ranks: why there is no next epoch yet."""
+    """To the ranks: why there is no next quorum yet."""
 
     reason: str
 
@@ -277,4 +277,4 @@ class Leave(msgspec.Struct, frozen=True, tag="leave"):
 RankEffect: TypeAlias = Offer | AbortWork | Suspects | Waiting | Leave
 """What the ranks are to be told."""
 
-Effect: TypeAlias = Hold | Depart | PutAbort | PutEpoch | WatchTickets | AckControl | RankEffect
+Effect: TypeAlias = Hold | Depart | PutAbort | PutQuorum | WatchTickets | AckControl | RankEffect

@@ -1,6 +1,6 @@
-"""Read from an epoch what one member has to do in it: its rank, who heals, and from whom.
+"""Read from a quorum what one member has to do in it: its rank, who heals, and from whom.
 
-Pure: every member computes the same plan from the same epoch and the same versions.
+Pure: every member computes the same plan from the same quorum and the same versions.
 """
 
 from __future__ import annotations
@@ -9,17 +9,17 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ftkit.core.model import FRESH, Epoch, Version
+from ftkit.core.model import FRESH, Quorum, Version
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """One member's part in an epoch."""
+    """One member's part in a quorum."""
 
-    epoch: int
+    quorum_id: int
     replica_rank: int
     num_replicas: int
     version: Version
-    """The highest version of the epoch: the state that all start from."""
+    """The highest version of the quorum: the state that all start from."""
     sources: tuple[str, ...]
     """Replica ids that hold this state and serve it; all of them, for striping."""
     healing: tuple[str, ...]
@@ -31,20 +31,20 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan(
-    epoch: Epoch, replica_id: str, *, versions: Sequence[Version] | None = None, init_sync: bool = True
+    quorum: Quorum, replica_id: str, *, versions: Sequence[Version] | None = None, init_sync: bool = True
 ) -> Plan:
-    """Compute the part of `replica_id` in `epoch`.
+    """Compute the part of `replica_id` in `quorum`.
 
-    `versions` are what the members hold now, in the order of their seats; by default what the epoch says.
+    `versions` are what the members hold now, in the order of their seats; by default what the quorum says.
     With `init_sync`, members that start together take the initial state of the first of them.
 
     Raises:
-        KeyError: `replica_id` is not a member of the epoch.
+        KeyError: `replica_id` is not a member of the quorum.
     """
-    ids = [s.replica_id for s in epoch.seats]
+    ids = [s.replica_id for s in quorum.seats]
     if replica_id not in ids:
-        raise KeyError(f"{replica_id} is not a member of epoch {epoch.id}")
-    held = [s.version for s in epoch.seats] if versions is None else versions
+        raise KeyError(f"{replica_id} is not a member of quorum {quorum.id}")
+    held = [s.version for s in quorum.seats] if versions is None else versions
     highest = max(held)
     sources = [r for r, version in zip(ids, held, strict=True) if version == highest]
     anew = highest == FRESH and init_sync
@@ -55,7 +55,7 @@ def plan(
         r for r, version in zip(ids, held, strict=True) if r not in whole and (version < highest or anew)
     ]
     return Plan(
-        epoch=epoch.id,
+        quorum_id=quorum.id,
         replica_rank=ids.index(replica_id),
         num_replicas=len(ids),
         version=highest,

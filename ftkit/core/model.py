@@ -18,9 +18,9 @@ SCHEMA = 1
 
 
 class Version(NamedTuple):
-    """Names one state: the epoch in which its last step was committed, and how many steps are.
+    """Names one state: the quorum in which its last step was committed, and how many steps are.
 
-    Compared as a pair, epoch first (I4).
+    Compared as a pair, quorum first (I4).
     """
 
     epoch: int
@@ -38,14 +38,14 @@ BROKEN = Version(-1, 0)
 
 
 class Seat(NamedTuple):
-    """A member's place in an epoch: its identity, and the version that it had for certain at that time."""
+    """A member's place in a quorum: its identity, and the version that it had for certain at that time."""
 
     replica_id: str
     incarnation: str
     version: Version
 
 
-class Epoch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One agreed membership; `seats` is sorted by replica id, the index is the replica rank."""
 
     id: int
@@ -54,15 +54,15 @@ class Epoch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     reason: str = ""
     restored: bool = False
-    """Put back into a wiped etcd over an unrelated epoch of the same number (I8)."""
+    """Put back into a wiped etcd over an unrelated quorum of the same number (I8)."""
     after: int = 0
-    """The epoch whose members went on training while this one was formed, and enter it at a vote of theirs.
+    """The quorum whose members went on training while this one was formed, and enter it at a vote of theirs.
 
-    0: its members had all left the epoch before, and waited for this one.
+    0: its members had all left the quorum before, and waited for this one.
     """
 
     def newest(self) -> Version:
-        """Return the version that at least one member had reached when the epoch was formed."""
+        """Return the version that at least one member had reached when the quorum was formed."""
         return max(seat.version for seat in self.seats)
 
     def seat(self, replica_id: str) -> Seat | None:
@@ -80,17 +80,17 @@ _TIME_ZERO = 1_735_689_600
 
 
 def number_by_time(unix_s: float) -> int:
-    """Return a number for an epoch that is above all earlier ones of the job, though nobody knows those.
+    """Return a number for a quorum that is above all earlier ones of the job, though nobody knows those.
 
-    A job that goes on from a checkpoint in an etcd without its epochs would else use numbers again (I9). They
-    are tenths of seconds: no job forms epochs as fast for long.
+    A job that goes on from a checkpoint in an etcd without its quorums would otherwise reuse ids (I9). They
+    are tenths of seconds: no job forms quorums as fast for long.
     """
     return int(10 * (unix_s - _TIME_ZERO))
 
 
-def newest_epochs(by_epoch: Mapping[int, T]) -> dict[int, T]:
-    """Keep what is known of the newest few epochs, between whose numbers there may be a wide gap."""
-    return {number: by_epoch[number] for number in sorted(by_epoch)[-4:]}
+def newest_quorums(by_quorum: Mapping[int, T]) -> dict[int, T]:
+    """Keep what is known of the newest few quorums, between whose numbers there may be a wide gap."""
+    return {number: by_quorum[number] for number in sorted(by_quorum)[-4:]}
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -114,10 +114,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`tickets/<replica_id>`: a request to enter an epoch numbered `epoch` or higher.
+    """`tickets/<replica_id>`: a request to enter a quorum numbered `epoch` or higher.
 
-    It says also that the member has left all lower epochs, and never again votes in one of them; unless it is
-    `leaving`: then it goes on until an epoch without it has been formed.
+    It also promises that it has left all lower quorums, and never again votes in one of them; unless it is
+    `leaving`: then it goes on until a quorum without it has been formed.
     """
 
     replica_id: str
@@ -129,16 +129,16 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     few_will_do: bool = False
     """Its holder has yet to come to where newcomers may join.
 
-    Until then an epoch may have fewer members than `min_replicas`, and commits nothing.
+    Until then a quorum may have fewer members than `min_replicas`, and commits nothing.
     """
     unreached: tuple[str, ...] = ()
-    """Live members of the last epoch that came to nothing whose machines this member could not reach."""
+    """Live members of the last quorum that came to nothing whose machines this member could not reach."""
     stood_still: bool = False
     """Its holder was stopped for long, and others may have gone on from the state that it has."""
 
 
 class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`abort`: this epoch is over, with all before it; who says so and why."""
+    """`abort`: this quorum is over, with all before it; who says so and why."""
 
     epoch: int
     by: str = ""
@@ -155,7 +155,7 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str = ""
     version: Version = FRESH
     earlier: str = ""
-    """The incarnation before it that is in the current epoch: it was gone when this one took its name."""
+    """The incarnation before it that is in the current quorum: it was gone when this one took its name."""
 
     def proves(self, incarnation: str) -> bool:
         """Say whether this incarnation is gone."""

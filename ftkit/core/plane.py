@@ -1,9 +1,9 @@
-"""Say which ranks of an epoch's members average and vote together: a plane.
+"""Say which ranks of a quorum's members average and vote together: a plane.
 
 Usually that are the ranks with one group rank, one from each group. When the groups divide the model in
 different ways, a rank has no counterpart in the others, and all ranks of all groups are one plane.
 
-Pure: every rank reads the same from the same epoch and the same records.
+Pure: every rank reads the same from the same quorum and the same records.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from itertools import accumulate
 
 import msgspec
 
-from ftkit.core.model import Epoch, Record
+from ftkit.core.model import Quorum, Record
 
 
 class Plane(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,9 +33,9 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
         return not self.groups or self.rank == self.groups[self.group].start
 
 
-def plane_of(epoch: Epoch, records: Mapping[str, Record], replica_id: str, group_rank: int) -> Plane:
-    """Return the plane of one rank of a member of the epoch."""
-    ids = [seat.replica_id for seat in epoch.seats]
+def plane_of(quorum: Quorum, records: Mapping[str, Record], replica_id: str, group_rank: int) -> Plane:
+    """Return the plane of one rank of a member of the quorum."""
+    ids = [seat.replica_id for seat in quorum.seats]
     own = ids.index(replica_id)
     if len({records[name].cut for name in ids}) == 1:
         return Plane(name=str(group_rank), rank=own, size=len(ids))

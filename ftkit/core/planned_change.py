@@ -1,4 +1,4 @@
-"""Decide on planned changes: an epoch with newcomers, or without those who leave, while all others train on.
+"""Decide on planned changes: a quorum with newcomers, or without those who leave, while all others train on.
 
 Its members need no ticket. They meet while they compute, and enter it at the first vote in which all of them
 are ready to, whatever the length of a step. Pure, like `quorum`, which decides when the members have stopped.
@@ -6,7 +6,7 @@ are ready to, whatever the length of a step. Pure, like `quorum`, which decides 
 
 from __future__ import annotations
 
-from ftkit.core.model import Epoch, Policy, Seat, Ticket, Version
+from ftkit.core.model import Policy, Quorum, Seat, Ticket, Version
 from ftkit.core.quorum import Propose, View, Wait, describe, is_live, next_id, obituary, standing_ticket
 
 UNSEEN_S = 1.0
@@ -14,44 +14,44 @@ UNSEEN_S = 1.0
 
 
 PAUSE_S = 1.0
-"""Newcomers wait until the running epoch is this old: a job that grows fast is not interrupted for each."""
+"""Newcomers wait until the running quorum is this old: a job that grows fast is not interrupted for each."""
 
 
 def follow(
-    view: View, running: Epoch, version: Version, policy: Policy, now: float, *, begun: float = 0.0
+    view: View, running: Quorum, version: Version, policy: Policy, now: float, *, begun: float = 0.0
 ) -> Propose | Wait:
-    """Say who shall be in the epoch after `running`, all of whose members have reached `version`.
+    """Say who shall be in the quorum after `running`, all of whose members have reached `version`.
 
     `begun` is when they had, by the caller's own clock.
 
-    One such epoch at a time: while it can still be entered, whoever asks next waits for the one after it.
+    One such quorum at a time: while it can still be entered, whoever asks next waits for the one after it.
     """
-    current = view.epoch
+    current = view.quorum
     if current is None or current.id < running.id:
-        return Wait(reason="the running epoch is not in etcd yet")
+        return Wait(reason="the running quorum is not in etcd yet")
     asking = {r: t for r in view.tickets_seen if (t := standing_ticket(view, r)) is not None}
     if not asking and not view.gone_since and current.after in (0, running.id):
         return Wait(reason="nobody joins or leaves")
     inside = {(s.replica_id, s.incarnation) for s in running.seats}
     out = [r for r, t in asking.items() if (r, t.incarnation) in inside and not t.leaving]
     missing = [s.replica_id for s in running.seats if not is_live(view, s)]
-    if out or missing:  # the epoch is over, or all go on with who has vanished (I7)
-        return Wait(reason=f"{[*out, *missing][0]} has left epoch {running.id}")
+    if out or missing:  # the quorum is over, or all go on with who has vanished (I7)
+        return Wait(reason=f"{[*out, *missing][0]} has left quorum {running.id}")
     staying = [s._replace(version=version) for s in running.seats if not _leaves(view, s)]
     waiting = [s for s in current.seats if s[:2] not in inside]
     kept = [s for s in waiting if _still_waits(view, s, now) and s.replica_id not in asking]
     stands = len(kept) == len(waiting) and not any(_leaves(view, s) for s in current.seats)
     if current.after == running.id and stands:
-        return Wait(reason=f"epoch {current.id} is about to be entered")
+        return Wait(reason=f"quorum {current.id} is about to be entered")
 
     newcomers, until = _newcomers(view, asking, staying, policy, now, begun)
     saved = max((s.version.step for s in newcomers if s.version.epoch == running.id), default=-1)
-    if saved >= version.step:  # a checkpoint of this very epoch, whose members have gone on since
+    if saved >= version.step:  # a checkpoint of this very quorum, whose members have gone on since
         staying = [s._replace(version=Version(running.id, saved + 1)) for s in staying]
     room = policy.max_replicas - len(staying) if policy.max_replicas else len(kept) + len(newcomers)
     seats = tuple(sorted([*staying, *[*kept, *newcomers][: max(room, 0)]]))
     if not staying or len(seats) < policy.min_replicas:
-        return Wait(reason=f"too few would remain of epoch {running.id}", until=until)
+        return Wait(reason=f"too few would remain of quorum {running.id}", until=until)
     if until is not None or (current.id == running.id and len(staying) == len(seats) == len(running.seats)):
         return Wait(reason="nobody can join yet", until=until)
     reason = describe({s.replica_id for s in running.seats}, {s.replica_id for s in seats})

@@ -1,4 +1,4 @@
-"""When a member proposes the next epoch: once the rules allow it, and when its turn has come.
+"""When a member proposes the next quorum: once the rules allow it, and when its turn has come.
 
 Pure: what was seen and the time go in.
 """
@@ -6,19 +6,19 @@ Pure: what was seen and the time go in.
 from __future__ import annotations
 
 from ftkit.core import events as ev
-from ftkit.core.model import Epoch, Policy, Version
+from ftkit.core.model import Policy, Quorum, Version
 from ftkit.core.planned_change import follow
-from ftkit.core.quorum import Wait, decide, epoch_id
+from ftkit.core.quorum import Wait, decide, quorum_id
 from ftkit.core.seen import Seen
 
-AtWork = tuple[Epoch, Version]
+AtWork = tuple[Quorum, Version]
 
 PROPOSE_STAGGER_S = 0.1
 """The second and third proposer wait this much longer each: the first usually does the work."""
 
 
 class Proposing:
-    """One member's part in forming epochs."""
+    """One member's part in forming quorums."""
 
     def __init__(self, replica_id: str, policy: Policy) -> None:
         """Begin without an answer."""
@@ -26,12 +26,12 @@ class Proposing:
         self._policy = policy
         self._ready_since: float | None = None
         self._begun = (0, 0.0)
-        """The epoch in which this member trains, and since when."""
+        """The quorum in which this member trains, and since when."""
 
-    def look(self, seen: Seen, at_work: AtWork | None, place: int, now: float) -> ev.PutEpoch | Wait:
-        """Return the epoch to put, or why and until when to wait.
+    def look(self, seen: Seen, at_work: AtWork | None, place: int, now: float) -> ev.PutQuorum | Wait:
+        """Return the quorum to put, or why and until when to wait.
 
-        `at_work`: the epoch in which this member trains, and what its first step there has led to.
+        `at_work`: the quorum in which this member trains, and what its first step there has led to.
         `place` is this member's among the proposers.
         """
         if at_work is None:
@@ -47,12 +47,12 @@ class Proposing:
         turn = self._ready_since + PROPOSE_STAGGER_S * place
         if now < turn:
             return Wait(reason="", until=turn)
-        epoch = Epoch(
+        quorum = Quorum(
             id=decision.id,
             seats=decision.seats,
             proposer=self._replica_id,
             reason=decision.reason,
             after=decision.after,
         )
-        by_time = seen.emptied or decision.id > epoch_id(seen) + 1  # somebody knows more epochs than etcd
-        return ev.PutEpoch(epoch, seen.epoch_revision, decision.absent, by_time)
+        by_time = seen.emptied or decision.id > quorum_id(seen) + 1  # somebody knows more quorums than etcd
+        return ev.PutQuorum(quorum, seen.quorum_revision, decision.absent, by_time)

@@ -1,4 +1,4 @@
-"""Decide whether the members that hold a ticket may form the next epoch.
+"""Decide whether the members that hold a ticket may form the next quorum.
 
 Pure: no clock, no I/O, no threads. The caller says what it saw, since when, and what time it is. A
 "no" carries its reason, and the time at which time alone may turn it into a "yes".
@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
-from ftkit.core.model import BROKEN, FRESH, Departed, Epoch, Finished, Policy, Record, Seat, Ticket
+from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, Record, Seat, Ticket
 
 NUM_PROPOSERS = 3
 
@@ -26,40 +26,40 @@ class View(msgspec.Struct, kw_only=True):
     members: dict[str, Record] = {}
     tickets: dict[str, Ticket] = {}
     departed: dict[str, Departed] = {}
-    epoch: Epoch | None = None
+    quorum: Quorum | None = None
     finished: Finished | None = None
     tickets_seen: dict[str, float] = {}
     """Since when each ticket has been standing, by the caller's own clock."""
     gone_since: dict[str, float] = {}
-    """Since when each member of `epoch` that is not live has been missing, by the caller's own clock."""
+    """Since when each member of `quorum` that is not live has been missing, by the caller's own clock."""
     behind: set[str] = set()
-    """Members of whom `members` may show an incarnation that is older than the one `epoch` names."""
+    """Members of whom `members` may show an incarnation that is older than the one `quorum` names."""
     emptied: bool = False
-    """Etcd has lost the newest epoch that was seen, and perhaps later ones (I9)."""
+    """Etcd has lost the newest quorum that was seen, and perhaps later ones (I9)."""
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
-    """The next epoch may be formed, of these seats."""
+    """The next quorum may be formed, of these seats."""
 
     id: int
     seats: tuple[Seat, ...]
     reason: str
     after: int = 0
-    """See `Epoch.after`."""
+    """See `Quorum.after`."""
     absent: tuple[str, ...] = ()
     """Members who are given up for having been gone too long: it only holds while they are."""
 
 
 class Wait(msgspec.Struct, frozen=True, kw_only=True):
-    """No epoch may be formed yet; `until` is when to look again even if nothing changes."""
+    """No quorum may be formed yet; `until` is when to look again even if nothing changes."""
 
     reason: str
     until: float | None = None
 
 
-def epoch_id(view: View) -> int:
-    """Return the id of the current epoch, 0 when there is none."""
-    return 0 if view.epoch is None else view.epoch.id
+def quorum_id(view: View) -> int:
+    """Return the id of the current quorum, 0 when there is none."""
+    return 0 if view.quorum is None else view.quorum.id
 
 
 def is_live(view: View, seat: Seat) -> bool:
@@ -69,15 +69,15 @@ def is_live(view: View, seat: Seat) -> bool:
 
 
 def standing_ticket(view: View, replica_id: str) -> Ticket | None:
-    """Return a live member's ticket for an epoch after the current one, if it holds one."""
+    """Return a live member's ticket for a quorum after the current one, if it holds one."""
     ticket, record = view.tickets.get(replica_id), view.members.get(replica_id)
     if ticket is None or record is None or ticket.incarnation != record.incarnation:
         return None
-    return ticket if ticket.epoch > epoch_id(view) else None
+    return ticket if ticket.epoch > quorum_id(view) else None
 
 
 def obituary(view: View, seat: Seat) -> str | None:
-    """Say how a member of the current epoch is known to have ended, or None when it is not proven."""
+    """Say how a member of the current quorum is known to have ended, or None when it is not proven."""
     departed = view.departed.get(seat.replica_id)
     if departed is not None and departed.proves(seat.incarnation):
         return departed.how or "ended"
@@ -87,36 +87,36 @@ def obituary(view: View, seat: Seat) -> str | None:
     return None
 
 
-def proposers(view: View, at_work: Epoch | None = None) -> tuple[str, ...]:
-    """Name the members that may propose the next epoch, in the order in which they try.
+def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
+    """Name the members that may propose the next quorum, in the order in which they try.
 
-    `at_work`: the epoch whose members train; of those who wait to join them, none decides for them.
+    `at_work`: the quorum whose members train; of those who wait to join them, none decides for them.
     """
-    epoch = at_work or view.epoch
-    seats = () if epoch is None else epoch.seats
+    quorum = at_work or view.quorum
+    seats = () if quorum is None else quorum.seats
     alive = (s.replica_id for s in seats if is_live(view, s))
     first = tuple(itertools.islice(alive, NUM_PROPOSERS))
     return first or tuple(heapq.nsmallest(NUM_PROPOSERS, view.members))
 
 
 def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
-    """Apply the six rules of epoch formation to what was seen.
+    """Apply the six rules of quorum formation to what was seen.
 
     1 candidates hold a ticket, and can reach each other; 2 live members are waited for; 3 `min_replicas`;
-    4 intersection with the current epoch; 5 `shrink_only`; 6 the new id is above every epoch that a candidate
+    4 intersection with the current quorum; 5 `shrink_only`; 6 the new id is above each one that a candidate
     has been in.
     """
     tickets = {r: t for r in view.tickets if (t := standing_ticket(view, r)) is not None}
     candidates = {r: t for r, t in tickets.items() if not t.leaving}
-    seats = () if view.epoch is None else view.epoch.seats
+    seats = () if view.quorum is None else view.quorum.seats
     staying = [
         s.replica_id for s in seats if is_live(view, s) and s.replica_id not in tickets.keys() - candidates
     ]
-    newest = BROKEN if view.epoch is None or not view.epoch.after else view.epoch.newest()
-    # Who only waited to join those at work in `after` has never been in the epoch.
+    newest = BROKEN if view.quorum is None or not view.quorum.after else view.quorum.newest()
+    # Who only waited to join those at work in `after` has never been in the quorum.
     old = [r for r in staying if r in candidates and candidates[r].version >= newest]
     if not candidates:
-        return Wait(reason="no member asks for a new epoch")
+        return Wait(reason="no member asks for a new quorum")
     # Where others have left in order, training may be over: who is slower begins a step that it never makes.
     has_ended = {obituary(view, s) for s in seats if not is_live(view, s)} == {"left"}
     if old and (has_ended or all(candidates[r].few_will_do for r in old)):
@@ -127,7 +127,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     if missing and old and now < begun + policy.join_timeout:
         waited = f"{now - begun:.1f} s of {policy.join_timeout:g} s"
         return Wait(
-            reason=f"waiting for {_names(missing)} of epoch {epoch_id(view)} to stop, {waited}",
+            reason=f"waiting for {_names(missing)} of quorum {quorum_id(view)} to stop, {waited}",
             until=begun + policy.join_timeout,
         )
 
@@ -141,7 +141,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
 
     given_up = []
     newest = max((candidates[r].version for r in old), default=BROKEN)
-    if not old or (view.epoch is not None and newest < view.epoch.newest()):  # rule 4
+    if not old or (view.quorum is not None and newest < view.quorum.newest()):  # rule 4
         asking = {(r, ticket.incarnation) for r, ticket in candidates.items()}
         given_up = [s for s in seats if s[:2] not in asking and obituary(view, s) is None]
         wait = _wait_to_replace(view, given_up, policy, now, begun if old else None)
@@ -161,11 +161,11 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
 
 
 def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy: Policy) -> list[str]:
-    """Choose the members of the next epoch: those of the current one first, spares are left out."""
+    """Choose the members of the next quorum: those of the current one first, spares are left out."""
     # Who wants no newcomers has a step to salvage; with too few members left there is nothing to salvage.
     shrink = len(old) >= policy.min_replicas and any(candidates[r].shrink_only for r in old)
     newcomers = [] if shrink else sorted(set(candidates) - set(old))
-    if view.epoch is not None and view.epoch.restored and len(old) >= policy.min_replicas:
+    if view.quorum is not None and view.quorum.restored and len(old) >= policy.min_replicas:
         # I8: in a wiped etcd an unrelated job may have counted up to the same version as ours.
         ours = {candidates[r].version for r in old if candidates[r].version.step > 0}
         newcomers = [r for r in newcomers if candidates[r].version not in ours]
@@ -220,25 +220,25 @@ def _within_reach(
 def _wait_to_replace(
     view: View, unproven: list[Seat], policy: Policy, now: float, begun: float | None
 ) -> Wait | None:
-    """Rule 4: may these members of the current epoch be replaced, who are not known to be dead?
+    """Rule 4: may these members of the current quorum be replaced, who are not known to be dead?
 
     They may still be at work in it (I3). Or, when some of its members are candidates since `begun`, but
-    none with a state as new as the one that the epoch began with, they alone have the state that it has
+    none with a state as new as the one that the quorum began with, they alone have the state that it has
     led to (I1); a newcomer may have the one that it began with, but not what was committed since.
     """
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
         return Wait(
-            reason=f"epoch {epoch_id(view)} is held by {_names(alive)}, who did not ask for a new one"
+            reason=f"quorum {quorum_id(view)} is held by {_names(alive)}, who did not ask for a new one"
         )
     since = max((_missing_since(view, s, begun, now) for s in unproven), default=None)
     if since is None or now >= since + policy.takeover_after:
         return None
     until = since + policy.takeover_after
-    names, epoch = _names([s.replica_id for s in unproven]), f"epoch {epoch_id(view)}"
-    why = f"{names} of {epoch} disappeared without proof of death"
+    names, quorum = _names([s.replica_id for s in unproven]), f"quorum {quorum_id(view)}"
+    why = f"{names} of {quorum} disappeared without proof of death"
     if begun is not None:
-        why = f"only {names} had the state of {epoch}"
+        why = f"only {names} had the state of {quorum}"
     return Wait(reason=f"{why}; taking over when {policy.takeover_after:g} s have passed", until=until)
 
 
@@ -263,7 +263,7 @@ def _wait_to_lead(
 
 
 def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:
-    """Give replica groups that start together the time to be in the first epoch together."""
+    """Give replica groups that start together the time to be in the first quorum together."""
     seen = sorted(view.tickets_seen.get(r, now) for r in chosen)
     until = seen[max(policy.min_replicas, 1) - 1] + policy.gather_window
     late = [r for r in view.members if r not in view.tickets]
@@ -275,8 +275,8 @@ def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -
 
 
 def next_id(view: View, tickets: Iterable[Ticket]) -> int:
-    """Rule 6; a ticket also tells the newest epoch that its holder has heard of."""
-    return max(epoch_id(view), *(max(t.version.epoch, t.epoch - 1) for t in tickets), 0) + 1
+    """Rule 6; a ticket also tells the newest quorum that its holder has heard of."""
+    return max(quorum_id(view), *(max(t.version.epoch, t.epoch - 1) for t in tickets), 0) + 1
 
 
 def describe(before: set[str], after: set[str], joined: set[str] | None = None) -> str:

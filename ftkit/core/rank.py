@@ -1,4 +1,4 @@
-"""What one rank of a replica group does next: from epoch to epoch, and from step to step.
+"""What one rank of a replica group does next: from quorum to quorum, and from step to step.
 
 Pure: no clock, no I/O, no threads. A `Rank` stands in one `Phase`, which names what is to be done. Whoever
 drives it does that, and tells it how it went: the training thread between two steps, a thread beside it while
@@ -16,11 +16,11 @@ from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
 from ftkit.core.events import Want
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.loop import Loop
-from ftkit.core.model import BROKEN, FRESH, Epoch, Version, newest_epochs
+from ftkit.core.model import BROKEN, FRESH, Quorum, Version, newest_quorums
 from ftkit.core.vote import ballot, tally
 
 LEAVE_S = 1.0
-"""How long one who is to leave waits for an epoch without it, so that the others lose nothing."""
+"""How long one who is to leave waits for a quorum without it, so that the others lose nothing."""
 
 ALL_LEAVE = 1 << 60
 """What one who is to leave votes to enter next: when all do, nobody is left to wait for."""
@@ -35,8 +35,8 @@ OTHERS = 3
 class Phase(Enum):
     """What is to be done next."""
 
-    OUT = "ask for an epoch, and wait until one is offered"
-    MEETING = "connect to the members of the epoch, and tell each other who holds which version"
+    OUT = "ask for a quorum, and wait until one is offered"
+    MEETING = "connect to the members of the quorum, and tell each other who holds which version"
     COMPARING = "tell each other which bits they hold, so that nobody receives wrong ones"
     HEALING = "send the state to who is behind, or receive it"
     READY = "begin a step"
@@ -58,7 +58,7 @@ class Rank:
         init_sync: bool = True,
         digest_every: int = 0,
     ) -> None:
-        """Begin outside of any epoch, with a state that has just been built.
+        """Begin outside of any quorum, with a state that has just been built.
 
         `digest_every`: in every so many steps the members compare their states; 0: never.
         """
@@ -68,27 +68,27 @@ class Rank:
         self._init_sync = init_sync
         self.phase = Phase.OUT
         self.version = FRESH
-        self.epoch: Epoch | None = None
-        self.following: Epoch | None = None
-        """The epoch after this one: formed while this one goes on, entered when a vote finds all ready."""
+        self.quorum: Quorum | None = None
+        self.following: Quorum | None = None
+        """The quorum after this one: formed while this one goes on, entered when a vote finds all ready."""
         self.plan: Plan | None = None
-        """This member's part in the epoch whose members were met last."""
+        """This member's part in the quorum whose members were met last."""
         self.error = ""
-        """Why the epoch is over; empty while it holds."""
+        """Why the quorum is over; empty while it holds."""
         self.error_is_own = False
         self.left_out = False
         """The others have gone on without this group."""
         self.resumes = False
-        """This rank changes the epoch in the middle of a step, whose gradients are to be averaged anew."""
+        """This rank changes the quorum in the middle of a step, whose gradients are to be averaged anew."""
         self.leaving = ""
         """Why this group is to leave; empty while it is not."""
         self.loop = Loop()
         self.joins = False
-        """The epoch is that of others, who are still in the one before: it waits until they come."""
+        """The quorum is that of others, who are still in the one before: it waits until they come."""
         self.planned = False
-        """The others have gone on to an epoch without this group."""
+        """The others have gone on to a quorum without this group."""
         self.rests = False
-        """No step has begun in this epoch, nor will one soon: when it ends, nothing has failed."""
+        """No step has begun in this quorum, nor will one soon: when it ends, nothing has failed."""
         self.question = 0
         """Which one since the last step this member has to ask again, as others were lost; 0: none."""
         self.all_ask = False
@@ -100,28 +100,28 @@ class Rank:
         self.drift = Drift(digest_every)
         self._leaving_since = 0.0
         self._over: dict[int, str] = {}
-        """Of the newest epochs that are over, why: the news may come before the epoch is entered."""
+        """Of the newest quorums that are over, why: the news may come before the quorum is entered."""
         self.failed = ""
         self._left = 0
-        """The newest epoch that this rank has been in: it goes on from none before."""
+        """The newest quorum that this rank has been in: it goes on from none before."""
         self._void = 0
-        """Offers of epochs up to this one are of no use: another rank of the group has left it."""
-        self._next: Epoch | None = None
-        """The epoch that this rank has voted to enter."""
+        """Offers of quorums up to this one are of no use: another rank of the group has left it."""
+        self._next: Quorum | None = None
+        """The quorum that this rank has voted to enter."""
         self._all_leave = False
         self._own_failures = self._failures = 0
 
     # -- at any time, from anywhere ------------------------------------------------------------------
 
-    def fail(self, why: str, *, epoch: int = 0, own: bool = False, left_out: bool = False) -> bool:
-        """The epoch (`epoch`, or 0 for whichever it is) does not work any more; say whether that is news.
+    def fail(self, why: str, *, quorum_id: int = 0, own: bool = False, left_out: bool = False) -> bool:
+        """The quorum (`quorum_id`, or 0 for any) does not work any more; say whether that is news.
 
         `own`: it is this rank that cannot go on.
         """
-        self._over = newest_epochs({**self._over, epoch: why or "it failed"})
-        if self.following is not None and epoch == self.following.id:
+        self._over = newest_quorums({**self._over, quorum_id: why or "it failed"})
+        if self.following is not None and quorum_id == self.following.id:
             self.following = None
-        if self.epoch is None or (epoch and epoch != self.epoch.id):
+        if self.quorum is None or (quorum_id and quorum_id != self.quorum.id):
             return False
         self.left_out = self.left_out or left_out
         if self.error:
@@ -134,39 +134,39 @@ class Rank:
         if not self.leaving:
             self.leaving, self._leaving_since = why, now
 
-    def offer(self, epoch: Epoch) -> bool:
-        """Take an epoch that is offered; say whether it is of use."""
-        if self.epoch is None:
-            if 0 < epoch.after <= self._left and not self._must_begin_anew(epoch):
+    def offer(self, quorum: Quorum) -> bool:
+        """Take a quorum that is offered; say whether it is of use."""
+        if self.quorum is None:
+            if 0 < quorum.after <= self._left and not self._must_begin_anew(quorum):
                 return False  # it was to be entered from one that has failed since
-            if epoch.id <= self._void:
+            if quorum.id <= self._void:
                 return False  # another rank has left it
-            self._enter(epoch)
-            self.joins = epoch.after > 0
+            self._enter(quorum)
+            self.joins = quorum.after > 0
             return True
-        if epoch.after != self.epoch.id or self.error:
+        if quorum.after != self.quorum.id or self.error:
             return False
-        self.following = epoch
+        self.following = quorum
         return True
 
-    def must_meet(self, following: Epoch) -> bool:
-        """Say whether this epoch is over, too, if the members of the next one cannot meet.
+    def must_meet(self, following: Quorum) -> bool:
+        """Say whether this quorum is over, too, if the members of the next one cannot meet.
 
         It is not when there are newcomers: they ask again.
         """
-        inside = set() if self.epoch is None else {seat[:2] for seat in self.epoch.seats}
+        inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
         return all(seat[:2] in inside for seat in following.seats)
 
-    def _enter(self, epoch: Epoch) -> None:
-        self.epoch, self.phase = epoch, Phase.MEETING
-        if self._must_begin_anew(epoch):
+    def _enter(self, quorum: Quorum) -> None:
+        self.quorum, self.phase = quorum, Phase.MEETING
+        if self._must_begin_anew(quorum):
             self.version, self._left = BROKEN, 0
-        self.error, self.error_is_own = self._over.get(epoch.id, ""), False
+        self.error, self.error_is_own = self._over.get(quorum.id, ""), False
         self.left_out = self.joins = False
 
-    def _must_begin_anew(self, epoch: Epoch) -> bool:
+    def _must_begin_anew(self, quorum: Quorum) -> bool:
         """Say whether the keeper has given this member's state up: others have begun anew meanwhile (I9)."""
-        seat = epoch.seat(self.replica_id)
+        seat = quorum.seat(self.replica_id)
         return seat is not None and seat.version == BROKEN < self.version
 
     # -- between two steps ---------------------------------------------------------------------------
@@ -176,9 +176,9 @@ class Rank:
 
         The greatest of each over the ranks of the group goes to `apply_group_status`.
 
-        `can_salvage`: the gradients of the step that is under way can be averaged again, in another epoch.
+        `can_salvage`: the gradients of the step that is under way can be averaged again, in another quorum.
         """
-        number = 0 if self.epoch is None else self.epoch.id
+        number = 0 if self.quorum is None else self.quorum.id
         in_step = self.phase is Phase.COMPUTING and not self.resumes
         # A vote that was broken off, by an exception in a signal handler say, leaves nothing to go on with.
         broken_off = self.phase is Phase.VOTING
@@ -186,7 +186,7 @@ class Rank:
         if in_step:
             lost = not can_salvage or self.error_is_own or self.left_out or bool(self.leaving)
         else:
-            lost = not self.resumes or (self.epoch is None and bool(self.leaving))
+            lost = not self.resumes or (self.quorum is None and bool(self.leaving))
         left = self._left if self.phase is Phase.MEETING else max(self._left, number)
         version = self.version
         words = [over, bool(self.leaving), lost, left, number, -number, -version.epoch, -version.step]
@@ -194,7 +194,7 @@ class Rank:
 
     def apply_group_status(self, words: Sequence[int], now: float) -> None:
         """Act on how the ranks of the group stand: what is over, or lost, for one is so for all."""
-        over, leaving, lost, left, newest, oldest, epoch, step, differ, *loop = words
+        over, leaving, lost, left, newest, oldest, quorum_id, step, differ, *loop = words
         self.drift.found = bool(differ)
         if leaving:
             self.leave("another rank of the group leaves", now)
@@ -202,41 +202,41 @@ class Rank:
             if over and lost:
                 self.fail("another rank of the group cannot go on")
             elif over:
-                self.leave_epoch("another rank of the group cannot go on")
+                self.leave_quorum("another rank of the group cannot go on")
                 self.resumes = True
             return
-        self.version = Version(-epoch, -step)  # a group is as far as the last of its ranks
+        self.version = Version(-quorum_id, -step)  # a group is as far as the last of its ranks
         self.loop.apply_group_status(loop)
         if newest != -oldest:
             self._void = newest  # one has taken an offer that another has yet to find
         if over or newest != -oldest:
-            self.leave_epoch("another rank of the group cannot go on")
+            self.leave_quorum("another rank of the group cannot go on")
             self._left = left  # one may have met the others, and another not: they take the same offers
         elif self.phase is Phase.COMPUTING:  # all have met, and know whether the step can go on
             self.resumes = False
             if lost:
                 self._settle()
         self.resumes = self.resumes and not lost
-        if self.epoch is None and leaving and not self.resumes:
+        if self.quorum is None and leaving and not self.resumes:
             self.phase = Phase.LEAVING
 
     def leaves_now(self, now: float) -> bool:
-        """Say whether this group leaves without an epoch that goes on without it."""
-        if not self.leaving or self.epoch is None:
+        """Say whether this group leaves without a quorum that goes on without it."""
+        if not self.leaving or self.quorum is None:
             return False
-        return len(self.epoch.seats) == 1 or now >= self._leaving_since + LEAVE_S
+        return len(self.quorum.seats) == 1 or now >= self._leaving_since + LEAVE_S
 
-    def leave_epoch(self, why: str) -> None:
-        """Leave the epoch, which is over."""
-        if self.epoch is None:
+    def leave_quorum(self, why: str) -> None:
+        """Leave the quorum, which is over."""
+        if self.quorum is None:
             return
         if self.phase is not Phase.MEETING:
-            self._left = self.epoch.id
+            self._left = self.quorum.id
         self.failed = self.error or self.leaving or why
         if not self.rests:
             self._count_failure()
         self.rests = False
-        self.epoch = self.following = None
+        self.quorum = self.following = None
         self.error, self.phase = "", Phase.OUT
 
     def _count_failure(self) -> None:
@@ -248,7 +248,7 @@ class Rank:
             self.gave_up = f"a step failed {self._failures} times in a row: {self.failed}"
 
     def want(self, *, offered: int, unreached: tuple[str, ...] = ()) -> Want:
-        """Return what to ask the keeper for; `offered` is the newest epoch that it has offered."""
+        """Return what to ask the keeper for; `offered` is the newest quorum that it has offered."""
         return Want(
             version=self.version,
             failed=self.failed,
@@ -261,23 +261,23 @@ class Rank:
 
     def greeting(self) -> list[int]:
         """Return what to tell the members; the greatest of each number over all of them goes to `met`."""
-        assert self.epoch is not None, "there is somebody to meet"
+        assert self.quorum is not None, "there is somebody to meet"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
         numbers += self.loop.greeting()
-        for seat in self.epoch.seats:
+        for seat in self.quorum.seats:
             numbers += self.version if seat.replica_id == self.replica_id else BROKEN
         return numbers
 
     def met(self, greetings: Sequence[int]) -> Plan:
         """All members have met: go on with the step that is under way, or heal, or begin a step."""
-        assert self.epoch is not None, "somebody was met"
+        assert self.quorum is not None, "somebody was met"
         self.joins = False
         lost, differ, last, first, *numbers = greetings
         self.drift.found = bool(differ)
         self.all_ask = last == -first > 0
         self.loop.met(numbers[:2])
         versions = [Version(*pair) for pair in zip(numbers[2::2], numbers[3::2], strict=True)]
-        self.plan = made = plan(self.epoch, self.replica_id, versions=versions, init_sync=self._init_sync)
+        self.plan = made = plan(self.quorum, self.replica_id, versions=versions, init_sync=self._init_sync)
         if made.version < FRESH:
             self.fail("no member of it has a whole state")
         self.resumes = self.resumes and not lost and not made.healing
@@ -310,13 +310,13 @@ class Rank:
 
     @property
     def lacks_members(self) -> bool:
-        """Whether the epoch has too few members for a step, and more could join now."""
-        too_few = self.epoch is not None and len(self.epoch.seats) < self._min_replicas
+        """Whether the quorum has too few members for a step, and more could join now."""
+        too_few = self.quorum is not None and len(self.quorum.seats) < self._min_replicas
         return too_few and not self._is_in_the_middle
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether this member is at the newest version of its epoch."""
+        """Whether this member is at the newest version of its quorum."""
         return self.plan is not None and self.version == self.plan.version
 
     def holding(self, digest: int) -> list[int]:
@@ -324,16 +324,16 @@ class Rank:
 
         `digest` stands for the state of the whole group, if that is up to date.
         """
-        assert self.epoch is not None, "there are members"
+        assert self.quorum is not None, "there are members"
         own = self.drift.held(digest) if self.is_up_to_date else NOTHING
-        return [n for s in self.epoch.seats for n in (own if s.replica_id == self.replica_id else NOTHING)]
+        return [n for s in self.quorum.seats for n in (own if s.replica_id == self.replica_id else NOTHING)]
 
     def compared(self, numbers: Sequence[int]) -> Plan:
         """All have said what they hold: who differs heals, like anyone who is behind."""
-        assert self.epoch is not None, "there are members"
+        assert self.quorum is not None, "there are members"
         assert self.plan is not None, "all have met"
         held = [Held(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
-        self.plan = made = without_drifted(self.plan, self.epoch, self.replica_id, held)
+        self.plan = made = without_drifted(self.plan, self.quorum, self.replica_id, held)
         self.drift.compared(made, self.replica_id)
         self.phase = Phase.HEALING if made.healing else Phase.READY
         return made
@@ -359,10 +359,10 @@ class Rank:
 
         So that state needs a name: who has learnt something must not begin anew with others.
         """
-        assert self.epoch is not None, "it has been joined"
+        assert self.quorum is not None, "it has been joined"
         self.rests = True
         if self.version == FRESH:
-            self.version = Version(self.epoch.id, 0)
+            self.version = Version(self.quorum.id, 0)
 
     def begin(self) -> None:
         """A step begins; one that will not count leaves the phase as it is."""
@@ -379,29 +379,31 @@ class Rank:
         """Say whether this step's vote compares the members' states; `finite`: its averages are."""
         return self.plan is not None and self.drift.votes(self.version.step, self.plan, finite=finite)
 
-    def ballot(self, *, ok: bool, ready: Epoch | None, digest: int = 0, taken: int = 0) -> list[int]:
-        """Return this rank's ballot; `ready` is the epoch that it could enter now, if any.
+    def ballot(self, *, ok: bool, ready: Quorum | None, digest: int = 0, taken: int = 0) -> list[int]:
+        """Return this rank's ballot; `ready` is the quorum that it could enter now, if any.
 
         `digest` stands for its state, in a vote that compares them, and `taken` for the step's samples.
         """
-        assert self.epoch is not None, "a vote needs an epoch"
+        assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
         self._next = None if self.loop.place or self._cannot_serve else ready
         whole = ok and not self.error and self.version >= FRESH  # I5
-        following = self._next.id if self._next is not None else ALL_LEAVE if self.leaving else self.epoch.id
+        following = self._next.id if self._next is not None else ALL_LEAVE if self.leaving else self.quorum.id
         step = self.version.step
-        return ballot(ok=whole, next=following, epoch=self.epoch.id, step=step, digest=digest, taken=taken)
+        return ballot(
+            ok=whole, next=following, quorum_id=self.quorum.id, step=step, digest=digest, taken=taken
+        )
 
     def count(self, reduced: Sequence[int] | None) -> list[int]:
         """Read the vote; None: it has failed, and others may or may not have committed.
 
         Return what it has brought; the greatest of each number over the group's ranks goes to `conclude`.
         """
-        assert self.epoch is not None, "there was a vote"
+        assert self.quorum is not None, "there was a vote"
         if reduced is None:
             self.fail("a vote failed")
             return [1, 0, 0, 0]
-        verdict = tally(reduced, participants=len(self.epoch.seats), min_replicas=self._min_replicas)
+        verdict = tally(reduced, participants=len(self.quorum.seats), min_replicas=self._min_replicas)
         if not verdict.commit:
             self.fail(verdict.why)
         return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ)]
@@ -423,8 +425,8 @@ class Rank:
 
     def applied(self) -> None:
         """The update has been applied."""
-        assert self.epoch is not None, "a step was voted on"
-        self.version = Version(self.epoch.id, self.version.step + 1)
+        assert self.quorum is not None, "a step was voted on"
+        self.version = Version(self.quorum.id, self.version.step + 1)
         self._own_failures = self._failures = 0
         self._go_on()
 
@@ -436,15 +438,15 @@ class Rank:
         self._go_on()
 
     def _go_on(self) -> None:
-        """Enter the next epoch, if all have voted to."""
+        """Enter the next quorum, if all have voted to."""
         following, self._next = self._next, None
         self.phase = Phase.READY
         if following is None and not self._all_leave:
             return
-        assert self.epoch is not None, "it ends now"
-        self._left, self.failed = self.epoch.id, ""
+        assert self.quorum is not None, "it ends now"
+        self._left, self.failed = self.quorum.id, ""
         self.following = None
         if following is None or following.seat(self.replica_id) is None:
-            self.epoch, self.phase, self.planned = None, Phase.LEAVING, True
+            self.quorum, self.phase, self.planned = None, Phase.LEAVING, True
         else:
             self._enter(following)

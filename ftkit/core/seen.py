@@ -11,7 +11,7 @@ from typing import cast
 from msgspec import field
 
 from ftkit.core import events as ev
-from ftkit.core.model import Abort, Control, Epoch, Record, Seat, Ticket
+from ftkit.core.model import Abort, Control, Quorum, Record, Seat, Ticket
 from ftkit.core.quorum import View, is_live, standing_ticket
 
 RETRY_S = 0.5
@@ -20,19 +20,19 @@ RETRY_S = 0.5
 MOST_RETRY_S = 2.0
 
 RECORD_GRACE_S = 1.0
-"""How long a new epoch's members may be unknown here (their keys' watch lags) before it is declined."""
+"""How long a new quorum's members may be unknown here (their keys' watch lags) before it is declined."""
 
 ENTER_S = 0.05
-"""While an epoch is this new, those who could enter the one before it may be doing so."""
+"""While a quorum is this new, those who could enter the one before it may be doing so."""
 
 
 class Seen(View):
     """The job's keys as the watches have shown them, and since when."""
 
     control: dict[str, Control] = field(default_factory=dict)
-    epoch_revision: int = 0
-    epoch_since: float = 0.0
-    """When the epoch was seen first."""
+    quorum_revision: int = 0
+    quorum_since: float = 0.0
+    """When the quorum was seen first."""
     abort: Abort | None = None
     listed: set[str] = field(default_factory=set)
     _highest: int = 0
@@ -43,7 +43,7 @@ class Seen(View):
     _past: set[tuple[str, str]] = field(default_factory=set)
     """Incarnations that another one has followed."""
     _seats: dict[str, Seat] = field(default_factory=dict)
-    """Of the current epoch, by replica id."""
+    """Of the current quorum, by replica id."""
 
     def absorb(self, event: ev.Listed | ev.Changed, now: float) -> None:
         """Take a listing or a change over; a change of one member costs the same in a job of any size."""
@@ -53,12 +53,12 @@ class Seen(View):
             self.listed.add(event.section)
             if event.section == "members":
                 self.gone_since.clear()  # who is gone now may have been here meanwhile
-            if isinstance(table := getattr(self, event.section), dict):
+            if event.section != "epoch" and isinstance(table := getattr(self, event.section), dict):
                 table.clear()
             for change in event.found or (ev.Changed(event.section, "", None),):
                 self._absorb_change(change)
         if event.section == "epoch":
-            self.epoch_since = now
+            self.quorum_since = now
         if isinstance(event, ev.Listed) or event.section == "epoch":
             self._look_at_all(now)
         else:
@@ -66,7 +66,7 @@ class Seen(View):
 
     def _absorb_change(self, change: ev.Changed) -> None:
         if change.section == "epoch":
-            self._set_epoch(cast("Epoch | None", change.value), change.revision)
+            self._set_quorum(cast("Quorum | None", change.value), change.revision)
         elif change.section in ("abort", "finished"):
             setattr(self, change.section, change.value)
         elif change.value is None:
@@ -76,15 +76,15 @@ class Seen(View):
             if change.section == "members":
                 self._note(change.name, change.revision)
 
-    def _set_epoch(self, epoch: Epoch | None, revision: int) -> None:
-        if self.epoch is None or epoch is None or epoch.id != self.epoch.id:
-            self.gone_since.clear()  # it counts from the epoch's own beginning, at the earliest
-        number = 0 if epoch is None else epoch.id
+    def _set_quorum(self, quorum: Quorum | None, revision: int) -> None:
+        if self.quorum is None or quorum is None or quorum.id != self.quorum.id:
+            self.gone_since.clear()  # it counts from the quorum's own beginning, at the earliest
+        number = 0 if quorum is None else quorum.id
         if number != self._highest:
             self.emptied, self._highest = number < self._highest, max(number, self._highest)
-        self.epoch = epoch
-        self.epoch_revision = 0 if epoch is None else revision
-        self._seats = {} if epoch is None else {s.replica_id: s for s in epoch.seats}
+        self.quorum = quorum
+        self.quorum_revision = 0 if quorum is None else revision
+        self._seats = {} if quorum is None else {s.replica_id: s for s in quorum.seats}
 
     def _note(self, name: str, revision: int) -> None:
         self._revisions[name] = revision
@@ -104,7 +104,7 @@ class Seen(View):
             self._look_at(name, now)
 
     def _look_at(self, name: str, now: float) -> None:
-        """Note since when a ticket stands and a seat of the epoch is empty."""
+        """Note since when a ticket stands and a seat of the quorum is empty."""
         _date(self.tickets_seen, name, standing_ticket(self, name) is not None, now)
         seat = self._seats.get(name)
         empty = seat is not None and not is_live(self, seat)
@@ -112,18 +112,18 @@ class Seen(View):
         (self.behind.add if empty and self._is_behind(name) else self.behind.discard)(name)
 
     def _is_behind(self, name: str) -> bool:
-        """Say whether the member key shows another incarnation than the epoch, which may be older.
+        """Say whether the member key shows another incarnation than the quorum, which may be older.
 
-        The watches lag independently: the epoch may name an incarnation of which we have yet to hear.
+        The watches lag independently: the quorum may name an incarnation of which we have yet to hear.
         """
         return (
             name in self.members
             and (name, self._seats[name].incarnation) not in self._past
-            and self._revisions.get(name, 0) <= self.epoch_revision
+            and self._revisions.get(name, 0) <= self.quorum_revision
         )
 
     def is_complete(self) -> bool:
-        """Say whether the current epoch and its members have been seen."""
+        """Say whether the current quorum and its members have been seen."""
         return {"epoch", "members"} <= self.listed
 
     def note_own(self, ticket: Ticket, now: float) -> None:
@@ -147,33 +147,33 @@ class Seen(View):
         self._look_at_all(now)
 
     def seat(self, replica_id: str) -> Seat | None:
-        """Return a member's seat in the current epoch."""
+        """Return a member's seat in the current quorum."""
         return self._seats.get(replica_id)
 
-    def is_current(self, epoch: Epoch) -> bool:
-        """Say whether the epoch, or one with the same members, is the current one."""
-        return epoch is self.epoch or (self.epoch is not None and epoch.seats == self.epoch.seats)
+    def is_current(self, quorum: Quorum) -> bool:
+        """Say whether the quorum, or one with the same members, is the current one."""
+        return quorum is self.quorum or (self.quorum is not None and quorum.seats == self.quorum.seats)
 
-    def records(self, epoch: Epoch) -> dict[str, Record]:
-        """Return the records of an epoch's members, all of whom are live."""
+    def records(self, quorum: Quorum) -> dict[str, Record]:
+        """Return the records of a quorum's members, all of whom are live."""
         members = self.members
-        if len(members) == len(epoch.seats):
+        if len(members) == len(quorum.seats):
             return dict(members)
-        return {seat.replica_id: members[seat.replica_id] for seat in epoch.seats}
+        return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
 
     def earlier(self, name: str, incarnation: str) -> str:
-        """Return the incarnation in the epoch that had a name before this one, if this one holds it."""
+        """Return the incarnation in the quorum that had a name before this one, if this one holds it."""
         own, seat = self.members.get(name), self._seats.get(name)
         holds = own is not None and own.incarnation == incarnation
         return seat.incarnation if holds and seat is not None and seat.incarnation != incarnation else ""
 
-    def in_doubt(self, epoch: Epoch) -> list[Seat]:
-        """Return the seats of an epoch that may be empty, or whose members may be proven dead; in order.
+    def in_doubt(self, quorum: Quorum) -> list[Seat]:
+        """Return the seats of a quorum that may be empty, or whose members may be proven dead; in order.
 
-        For the current epoch they are few; of another, all are.
+        For the current quorum they are few; of another, all are.
         """
-        if not self.is_current(epoch):
-            return list(epoch.seats)
+        if not self.is_current(quorum):
+            return list(quorum.seats)
         proven = self.departed.keys() & self._seats.keys()
         return [self._seats[name] for name in sorted({*self.gone_since, *proven})]
 

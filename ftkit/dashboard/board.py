@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ftkit.core.model import Epoch, Policy
+from ftkit.core.model import Policy, Quorum
 from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.report import Dater, Member, Summary, remark, report
 from ftkit.dashboard.text import clip
@@ -62,7 +62,7 @@ class Board:
         self._name = job
         self._keys = JobKeys(job)
         self.range = (self._keys.prefix, self._keys.timeline)
-        """The keys to be watched: all but the past epochs, the last ones in order, which can be many."""
+        """The keys to be watched: all but the past quorums, the last ones in order, which can be many."""
         self._policy = policy
         self._dater = Dater()
         self._moments: deque[Moment] = deque(maxlen=NUM_MOMENTS)
@@ -70,7 +70,7 @@ class Board:
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
 
     def listed(self, keys: Iterable[KV], history: Iterable[KV], wall: float) -> None:
-        """Take a listing of `range`; `history` holds the epochs that were not told so far."""
+        """Take a listing of `range`; `history` holds the quorums that were not told so far."""
         first = not self.timeline.complete
         found = {kv.key: kv.value for kv in (*history, *keys)}
         moments = self.timeline.listed(found, num_history=NUM_SPANS)
@@ -85,13 +85,13 @@ class Board:
 
     def untold(self, keys: Iterable[KV]) -> tuple[str, str] | None:
         """Return the range of the history that is to be read beside a listing; None when nothing is new."""
-        value = next((kv.value for kv in keys if kv.key == self._keys.epoch), b"")
-        epoch, spans = decode(value, Epoch), self.timeline.spans
+        value = next((kv.value for kv in keys if kv.key == self._keys.quorum), b"")
+        quorum, spans = decode(value, Quorum), self.timeline.spans
         last = spans[-1].epoch if spans else 0
-        if isinstance(epoch, str) or epoch.id <= last:
+        if isinstance(quorum, str) or quorum.id <= last:
             return None
-        first = max(1, last + 1, epoch.id - NUM_SPANS + 1)
-        return self._keys.timeline_of(first), self._keys.timeline_of(epoch.id + 1)
+        first = max(1, last + 1, quorum.id - NUM_SPANS + 1)
+        return self._keys.timeline_of(first), self._keys.timeline_of(quorum.id + 1)
 
     def snapshot(self, now: float, wall: float, etcd_error: str = "") -> Snapshot:
         """Return what is to be shown; `now` is monotonic, `wall` the time of day."""

@@ -1,6 +1,6 @@
 """Follow a job in etcd and describe it to any number of viewers.
 
-One watch, whoever looks and however often: the load on etcd does not depend on the viewers. The past epochs,
+One watch, whoever looks and however often: the load on etcd does not depend on the viewers. The past quorums,
 which can be many, are not watched: they are read once, and no further back than is shown.
 """
 
@@ -77,7 +77,7 @@ class Feed:
         self._was_read.set()
 
     def _history(self, listing: Sequence[KV]) -> Sequence[KV]:
-        """Read the epochs that a listing shows to have gone by; without them the past just begins later."""
+        """Read the quorums that a listing shows to have gone by; without them the past just begins later."""
         wanted = self._board.untold(listing)
         try:
             return () if wanted is None else self._etcd.range(*wanted)[0]

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from ftkit.core.model import Abort, Control, Departed, Epoch, Finished, JobConfig, Record, Ticket
+from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
 from ftkit.errors import EtcdAuthError
 from ftkit.etcd.keys import KINDS, ROOT, JobKeys, Stats
 
@@ -38,7 +38,7 @@ class Job:
     control: dict[str, Control] = field(default_factory=dict)
     """By `what/replica_id`."""
     stats: dict[str, Stats] = field(default_factory=dict)
-    epoch: Epoch | None = None
+    quorum: Quorum | None = None
     abort: Abort | None = None
     finished: Finished | None = None
     broken: list[str] = field(default_factory=list)
@@ -63,18 +63,19 @@ def parse(name: str, keys: Mapping[str, bytes]) -> Job:
         section, _, name = where.partition("/")
         if section not in KINDS:
             continue
-        value, place = decode(raw, KINDS[section]), getattr(job, section)
+        field = "quorum" if section == "epoch" else section  # the key in etcd keeps its released name
+        value, place = decode(raw, KINDS[section]), getattr(job, field)
         if isinstance(value, str):
             job.broken.append(f"{where}: {value}")
         elif isinstance(place, dict):
             place[name] = value
         else:
-            setattr(job, section, value)
+            setattr(job, field, value)
     return job
 
 
 def read(etcd: Etcd, name: str) -> Job:
-    """Read the job's keys, but not the past epochs behind them, which may be many."""
+    """Read the job's keys, but not the past quorums behind them, which may be many."""
     keys = JobKeys(name)
     found, _ = etcd.range(keys.prefix, keys.timeline)
     return parse(name, {kv.key: kv.value for kv in found})

@@ -1,7 +1,7 @@
-"""Say how a job is doing: who is in, in which epoch and step, who heals, and why there is no quorum.
+"""Say how a job is doing: who is in, in which quorum and step, who heals, and why there is no quorum.
 
 Each member publishes its figures every few seconds, so that they are of different age. The step is one for
-all members of an epoch, and the rest says when it was told.
+all members of a quorum, and the rest says when it was told.
 
 Pure: keys in, a report out. The reason is the one that the job's proposers give themselves (`decide`).
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from ftkit.core.heal_plan import Plan, plan
-from ftkit.core.model import Epoch, Policy, Seat, Version
+from ftkit.core.model import Policy, Quorum, Seat, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, standing_ticket
 from ftkit.dashboard.job import Job
 from ftkit.etcd.keys import Stats
@@ -24,15 +24,15 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     """`in epoch`, `healing`, `waiting`, `spare`, `starting`, `leaving`, `suspect` or `gone`."""
     rank: int | None = None
-    """Its replica rank in the current epoch; None: not in it."""
+    """Its replica rank in the current quorum; None: not in it."""
     live: bool = True
     host: str = ""
     pid: int = 0
     incarnation: str = ""
     entered_with: str = ""
-    """The version with which it entered the current epoch."""
+    """The version with which it entered the current quorum."""
     step: int | None = None
-    """Members of an epoch take their steps together; None for one that has yet to heal, or is in none."""
+    """Members of a quorum take their steps together; None for one that has yet to heal, or is in none."""
     num_ranks: int = 1
     behind: str = ""
     """For which of its ranks the others wait."""
@@ -47,7 +47,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     inner_steps_per_s: float | None = None
     phase: str = ""
     spare: bool = False
-    """All places of the epoch are taken; it gets the next one that is free."""
+    """All places of the quorum are taken; it gets the next one that is free."""
     heals_from: tuple[str, ...] = ()
     """Whom it receives its state from at present."""
     note: str = ""
@@ -100,12 +100,12 @@ class Dater:
             members=job.members,
             tickets=job.tickets,
             departed=job.departed,
-            epoch=job.epoch,
+            quorum=job.quorum,
             finished=job.finished,
         )
         since = now - policy.gather_window if self._first else now
         self._first = False
-        seats = () if job.epoch is None else job.epoch.seats
+        seats = () if job.quorum is None else job.quorum.seats
         standing = {(r, t.incarnation, t.epoch): r for r in job.tickets if (t := standing_ticket(bare, r))}
         gone = [s.replica_id for s in seats if not is_live(bare, s)]
         self._tickets = {key: self._tickets.get(key, since) for key in standing}
@@ -118,7 +118,7 @@ class Dater:
 
 
 def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | None = None) -> Report:
-    """Describe the job; `now` is monotonic, `wall` the time of day that epochs are stamped with."""
+    """Describe the job; `now` is monotonic, `wall` the time of day that quorums are stamped with."""
     if job.config is not None:  # what its members have agreed on; the rest is our own
         agreed = ("min_replicas", "max_replicas", "outage_grace", "takeover_after")
         policy = msgspec.structs.replace(policy, **{name: getattr(job.config, name) for name in agreed})
@@ -127,17 +127,17 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
     version, told = _newest(job)
     step = None if version is None else version.step
     members = _members(job, view, policy, step)
-    epoch = job.epoch
-    epoch_time = None if epoch is None else epoch.time or None
+    quorum = job.quorum
+    epoch_time = None if quorum is None else quorum.time or None
     return Report(
         job=job.name,
         time=wall,
         state=state,
         reason=reason,
-        epoch=0 if epoch is None else epoch.id,
+        epoch=0 if quorum is None else quorum.id,
         epoch_time=epoch_time,
         epoch_age_s=None if epoch_time is None else max(0.0, wall - epoch_time),
-        epoch_reason="" if epoch is None else epoch.reason,
+        epoch_reason="" if quorum is None else quorum.reason,
         min_replicas=policy.min_replicas,
         step=step,
         step_time=told or None,
@@ -153,48 +153,48 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
 
 
 def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
-    if job.config is None and job.epoch is None and not (job.members or job.tickets or job.departed):
+    if job.config is None and job.quorum is None and not (job.members or job.tickets or job.departed):
         known = f"; etcd knows {', '.join(job.others)} (see --job)" if job.others else ""
         return "empty", f"no replica group has joined job {job.name} yet{known}"
     if not job.members:
         end = "" if job.finished is None else f"training has finished at step {job.finished.version.step}; "
         return "empty", f"{end}no replica group is running"
-    epoch = job.epoch
-    over = _why_over(job, epoch, view)
-    if epoch is not None and not over:
+    quorum = job.quorum
+    over = _why_over(job, quorum, view)
+    if quorum is not None and not over:
         return "training", ""
     decision = decide(view, policy, now)
     if isinstance(decision, Propose):
         names = ", ".join(s.replica_id for s in decision.seats)
-        return "forming", f"epoch {decision.id} may form of {names} ({decision.reason})"
+        return "forming", f"quorum {decision.id} may form of {names} ({decision.reason})"
     return "waiting", f"{over}; {decision.reason}" if over else decision.reason
 
 
-def _why_over(job: Job, epoch: Epoch | None, view: View) -> str:
-    """Say why nobody can commit in the current epoch, or "" when all its members are at work in it."""
-    if epoch is None:
-        return "no epoch yet"
-    if job.abort is not None and job.abort.epoch >= epoch.id:
+def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
+    """Say why nobody can commit in the current quorum, or "" when all its members are at work in it."""
+    if quorum is None:
+        return "no quorum yet"
+    if job.abort is not None and job.abort.epoch >= quorum.id:
         by = f" by {job.abort.by}" if job.abort.by else ""
-        return f"epoch {epoch.id} was aborted{by} ({job.abort.why or 'no reason given'})"
-    gone = [s.replica_id for s in epoch.seats if not is_live(view, s)]
+        return f"quorum {quorum.id} was aborted{by} ({job.abort.why or 'no reason given'})"
+    gone = [s.replica_id for s in quorum.seats if not is_live(view, s)]
     if gone:
-        return f"epoch {epoch.id} has lost {', '.join(gone)}"
-    tickets = [(s.replica_id, standing_ticket(view, s.replica_id)) for s in epoch.seats]
+        return f"quorum {quorum.id} has lost {', '.join(gone)}"
+    tickets = [(s.replica_id, standing_ticket(view, s.replica_id)) for s in quorum.seats]
     out = [r for r, ticket in tickets if ticket is not None and not ticket.leaving]
-    return f"{', '.join(out)} stepped out of epoch {epoch.id}" if out else ""
+    return f"{', '.join(out)} stepped out of quorum {quorum.id}" if out else ""
 
 
 def _newest(job: Job) -> tuple[Version | None, float]:
-    """Return the newest version that the current epoch is known to have reached, and when that was told.
+    """Return the newest version that the current quorum is known to have reached, and when that was told.
 
     All its members commit each step together, so what one of them has published or left with is true of all.
     """
-    epoch = job.epoch
-    if epoch is None or not epoch.seats:
+    quorum = job.quorum
+    if quorum is None or not quorum.seats:
         return None, 0.0
-    known = [(epoch.newest(), epoch.time)]
-    for seat in epoch.seats:
+    known = [(quorum.newest(), quorum.time)]
+    for seat in quorum.seats:
         gone, stats = job.departed.get(seat.replica_id), job.stats.get(seat.replica_id)
         if gone is not None and gone.proves(seat.incarnation):
             known.append((gone.version, 0.0))
@@ -204,10 +204,10 @@ def _newest(job: Job) -> tuple[Version | None, float]:
 
 
 def _members(job: Job, view: View, policy: Policy, step: int | None) -> tuple[Member, ...]:
-    """Describe the members of the epoch in rank order, then the other live ones."""
-    seats = () if job.epoch is None else job.epoch.seats
+    """Describe the members of the quorum in rank order, then the other live ones."""
+    seats = () if job.quorum is None else job.quorum.seats
     # Who heals from whom is the same for all: planning it for each would cost the square of their number.
-    part = plan(job.epoch, seats[0].replica_id) if job.epoch is not None and seats else None
+    part = plan(job.quorum, seats[0].replica_id) if job.quorum is not None and seats else None
     healing = frozenset(() if part is None else part.healing)
     inside = [
         _member(job, view, s.replica_id, s, rank, part if s.replica_id in healing else None, step)
@@ -229,7 +229,7 @@ def _member(
     *,
     full: bool = False,
 ) -> Member:
-    """Describe a member of the epoch, who may be gone, or one who waits outside of it."""
+    """Describe a member of the quorum, who may be gone, or one who waits outside of it."""
     if seat is not None and not is_live(view, seat):
         state, note = _end(job, seat)
         return Member(
@@ -245,7 +245,7 @@ def _member(
     if stats is None or stats.incarnation != record.incarnation:
         stats = Stats(replica_id=replica_id)  # of no time: it has published none
     healed = stats.time and stats.phase != "healing"
-    # Figures are seconds old: they may be from before the epoch, and then the member is yet to heal.
+    # Figures are seconds old: they may be from before the quorum, and then the member is yet to heal.
     if heals is not None and healed and (stats.epoch, stats.step) >= heals.version:
         heals = None
     state, note = _standing(
@@ -269,7 +269,7 @@ def _member(
         bytes_healed=stats.bytes_healed if stats.time else None,
         inner_steps=stats.inner_steps or None,
         inner_steps_per_s=stats.inner_steps_per_s or None,
-        phase=stats.phase if job.epoch is None or stats.time >= job.epoch.time else "",
+        phase=stats.phase if job.quorum is None or stats.time >= job.quorum.time else "",
         spare=state == "spare",
         heals_from=() if heals is None else heals.sources,
         note="; ".join(filter(None, (note, _drift(stats)))),
@@ -277,7 +277,7 @@ def _member(
 
 
 def _end(job: Job, seat: Seat) -> tuple[str, str]:
-    """Say in one word and in more how a member of the epoch is gone."""
+    """Say in one word and in more how a member of the quorum is gone."""
     gone = job.departed.get(seat.replica_id)
     if gone is not None and gone.proves(seat.incarnation):
         return "gone", f"gone: {gone.how or 'ended'}"
@@ -300,7 +300,7 @@ def _standing(
     elif full:
         state, note = "spare", "spare: takes the next place that is free"
     else:
-        state, note = "waiting", f"asks for epoch {ticket.epoch} with version {ticket.version}"
+        state, note = "waiting", f"asks for quorum {ticket.epoch} with version {ticket.version}"
     return state, f"asked to {' and '.join(asked)}" if asked else note
 
 

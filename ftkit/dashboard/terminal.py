@@ -58,7 +58,7 @@ def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
     parts.append(
         Text(
             f"{counted(snapshot.counts) or 'no members'}, at least {snapshot.min_replicas} needed "
-            "for an epoch (one agreed set of them)"
+            "for a quorum (one agreed set of them)"
         )
     )
     parts.append(Text())

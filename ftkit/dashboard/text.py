@@ -64,7 +64,7 @@ def headline(told: Summary, now: float) -> str:
     if told.epoch:
         age = "" if told.epoch_time is None else f" for {duration(max(0.0, now - told.epoch_time))}"
         why = f" ({told.epoch_reason})" if told.epoch_reason else ""
-        head += f", epoch {told.epoch}{age}{why}"
+        head += f", quorum {told.epoch}{age}{why}"
     if told.step is not None:
         head += f", {'round' if told.local else 'step'} {told.step}"
         head += "" if told.step_time is None else f" ({_ago(now, told.step_time)})"
@@ -79,7 +79,7 @@ def render(report: Report) -> str:
     if report.members:
         num = sum(m.live for m in report.members)
         lines.append(
-            f"  {count(num, 'replica group')} live, at least {report.min_replicas} must be in an epoch "
+            f"  {count(num, 'replica group')} live, at least {report.min_replicas} must be in a quorum "
             "(one agreed set of them)"
         )
         told = columns(report.members, report.time, local=report.local)

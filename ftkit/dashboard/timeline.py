@@ -11,14 +11,14 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from ftkit.core.model import Abort, Control, Departed, Epoch, Record, Ticket
+from ftkit.core.model import Abort, Control, Departed, Quorum, Record, Ticket
 from ftkit.dashboard.job import decode
 from ftkit.dashboard.text import clip, count
 from ftkit.etcd.keys import KINDS, JobKeys
 
 NUM_SPANS = 60
 NUM_NAMES = 40
-"""Names of an epoch that are kept for the picture of its past."""
+"""Names of a quorum that are kept for the picture of its past."""
 
 
 class Moment(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,7 +40,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True):
-    """One epoch of the past."""
+    """One quorum of the past."""
 
     epoch: int
     time: float
@@ -59,10 +59,10 @@ class Timeline:
         self.spans: deque[Span] = deque(maxlen=NUM_SPANS)
         self._prefix = JobKeys(job).prefix
         self._tickets = tickets
-        self._last: Epoch | None = None
+        self._last: Quorum | None = None
 
     def listed(self, keys: Mapping[str, bytes], *, num_history: int = 10) -> list[Moment]:
-        """Take a listing; the first one yields the last epochs and who is there now."""
+        """Take a listing; the first one yields the last quorums and who is there now."""
         first, self.complete = not self.complete, True
         if first:
             history = sorted(key for key in keys if key.startswith(f"{self._prefix}timeline/"))
@@ -111,47 +111,47 @@ class Timeline:
                 again = " again" if before is not None else ""
                 text = f"{name} is live{again} on {found.host}:{found.pid}"
                 return Moment(event="joined", replica_id=name, text=text)
-            case Epoch():
-                return self._epoch(found)
+            case Quorum():
+                return self._quorum(found)
             case Departed(replica_id=who):
                 where = f" on {found.host}" if found.host else ""
                 text = f"{who} ended{where}: {found.how or 'unknown'}, version {found.version}"
                 return Moment(event="departed", replica_id=who, text=text)
-            case Abort(epoch=epoch, by=by):
-                text = f"epoch {epoch} aborted by {by or 'unknown'}: {found.why or 'no reason given'}"
-                return Moment(event="abort", replica_id=by, epoch=epoch, text=text)
+            case Abort(epoch=quorum_id, by=by):
+                text = f"quorum {quorum_id} aborted by {by or 'unknown'}: {found.why or 'no reason given'}"
+                return Moment(event="abort", replica_id=by, epoch=quorum_id, text=text)
             case Control(replica_id=who):
                 by = f" by {found.by}" if found.by else ""
                 return Moment(event="request", replica_id=who, text=f"{found.what} of {who} asked for{by}")
-            case Ticket(replica_id=who, epoch=epoch) if self._tickets:
-                what = "wants to leave" if found.leaving else f"asks for epoch {epoch}"
+            case Ticket(replica_id=who, epoch=quorum_id) if self._tickets:
+                what = "wants to leave" if found.leaving else f"asks for quorum {quorum_id}"
                 text = f"{who} {what}, version {found.version}"
-                return Moment(event="ticket", replica_id=who, epoch=epoch, text=text)
+                return Moment(event="ticket", replica_id=who, epoch=quorum_id, text=text)
         return None
 
-    def _epoch(self, epoch: Epoch) -> Moment | None:
-        if epoch == self._last:  # `epoch` and its copy under `timeline` are one event
+    def _quorum(self, quorum: Quorum) -> Moment | None:
+        if quorum == self._last:  # `epoch` and its copy under `timeline` are one event
             return None
-        self._last = epoch
-        names = [seat.replica_id for seat in epoch.seats]
+        self._last = quorum
+        names = [seat.replica_id for seat in quorum.seats]
         self.spans.append(
             Span(
-                epoch=epoch.id,
-                time=epoch.time,
+                epoch=quorum.id,
+                time=quorum.time,
                 num_members=len(names),
                 members=tuple(map(clip, names[:NUM_NAMES])),
-                reason=clip(epoch.reason),
+                reason=clip(quorum.reason),
             )
         )
-        text = f"epoch {epoch.id}: {count(len(names), 'replica group')} ({_some(names)})"
-        text += f", {epoch.reason}" if epoch.reason else ""
-        if epoch.seats:
-            highest = epoch.newest()
-            behind = [seat.replica_id for seat in epoch.seats if seat.version != highest]
-            if not epoch.after:  # else its members have trained on since it was formed
+        text = f"quorum {quorum.id}: {count(len(names), 'replica group')} ({_some(names)})"
+        text += f", {quorum.reason}" if quorum.reason else ""
+        if quorum.seats:
+            highest = quorum.newest()
+            behind = [seat.replica_id for seat in quorum.seats if seat.version != highest]
+            if not quorum.after:  # else its members have trained on since it was formed
                 text += f", version {highest}"
             text += f", {_some(behind)} must heal" if behind else ""
-        return Moment(event="epoch", text=text, epoch=epoch.id, time=epoch.time or None)
+        return Moment(event="epoch", text=text, epoch=quorum.id, time=quorum.time or None)
 
 
 def _some(names: Iterable[str]) -> str:

@@ -109,7 +109,7 @@ class Cursor:
         """How many batches in a row were not trained on here."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._engine.passes.on_drop(self._hear_drop)
-        self._engine.on_epoch(self._hear_members)
+        self._engine.on_quorum(self._hear_members)
         manager.on_vote(self._check)
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)

@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 
 from ftkit.core.events import Section
-from ftkit.core.model import Abort, Control, Departed, Epoch, Finished, JobConfig, Record, Ticket
+from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
 
 logger = logging.getLogger(__name__)
 
 TIMELINE_KEPT = 1000
 TIMELINE_BYTES = 64 * 1024 * 1024
-"""Room for the timeline in etcd, whose database has 2 GB by default; large epochs are kept less long."""
+"""Room for the timeline in etcd, whose database has 2 GB by default; large quorums are kept less long."""
 _FEWEST_KEPT = 10
 
 
@@ -52,7 +52,7 @@ KINDS: dict[str, type] = {
     "config": JobConfig,
     "members": Record,
     "tickets": Ticket,
-    "epoch": Epoch,
+    "epoch": Quorum,
     "abort": Abort,
     "departed": Departed,
     "control": Control,
@@ -76,7 +76,7 @@ class JobKeys:
     def __init__(self, job: str) -> None:
         self.prefix = f"{ROOT}{job}/"
         self.config = self.prefix + "config"
-        self.epoch = self.prefix + "epoch"
+        self.quorum = self.prefix + "epoch"
         self.abort = self.prefix + "abort"
         self.finished = self.prefix + "finished"
         self.members = self.prefix + "members/"
@@ -106,9 +106,9 @@ class JobKeys:
         """Return the key of a member's figures."""
         return self.stats + replica_id
 
-    def timeline_of(self, epoch: int) -> str:
-        """Return the key of the copy of an epoch; sorted as text they are sorted as numbers."""
-        return f"{self.timeline}{epoch:010d}"
+    def timeline_of(self, quorum_id: int) -> str:
+        """Return the key of the copy of a quorum; sorted as text they are sorted as numbers."""
+        return f"{self.timeline}{quorum_id:010d}"
 
     def locate(self, key: str) -> tuple[Section, str] | None:
         """Return the section and the name within it of a key, or None for one that is not watched."""
@@ -121,9 +121,9 @@ class JobKeys:
         return None
 
 
-def timeline_kept(epoch_bytes: int) -> int:
-    """Return how many epochs of this size the timeline keeps."""
-    return max(_FEWEST_KEPT, min(TIMELINE_KEPT, TIMELINE_BYTES // max(1, epoch_bytes)))
+def timeline_kept(quorum_bytes: int) -> int:
+    """Return how many quorums of this size the timeline keeps."""
+    return max(_FEWEST_KEPT, min(TIMELINE_KEPT, TIMELINE_BYTES // max(1, quorum_bytes)))
 
 
 def encode(value: object) -> bytes:

@@ -41,7 +41,7 @@ def place_of(manager: Manager) -> tuple[int, int]:
     Before the job is joined nobody knows: it is what follows from `min_replicas` and the replica's name,
     since places follow names, which usually count from 0.
     """
-    if manager.epoch:
+    if manager.quorum_id:
         replica, number = manager.participating_rank(), manager.num_participants()
     else:
         digits = re.search(r"[-_](\d+)$", manager.replica_id)

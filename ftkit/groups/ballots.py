@@ -1,4 +1,4 @@
-"""Reduce a few numbers over the members of an epoch, over plain sockets: the vote that ends each step.
+"""Reduce a few numbers over the members of a quorum, over plain sockets: the vote that ends each step.
 
 Decides nothing about the numbers. A vote over a process group wakes three threads on each side; here the
 thread that votes sends and receives by itself, along a tree: rank r reports to (r - 1) // FAN_OUT. Whoever
@@ -34,12 +34,12 @@ _WAITS = b"w"
 _PEEK_BYTES = 4096
 _SLICE_S = 0.02
 _MOST_VALUES = 0xFFFF
-"""What the header can count. When members meet, each tells a few numbers for every member of the epoch."""
+"""What the header can count. When members meet, each tells a few numbers for every member of the quorum."""
 _TOKEN_BYTES = 16
 
 
 class BallotBox:
-    """The votes of one rank with its peers in one epoch.
+    """The votes of one rank with its peers in one quorum.
 
     One thread configures it, once, and then votes; `abort` and `close` may be called from any, also before.
     """
@@ -81,7 +81,7 @@ class BallotBox:
 
         Raises GroupError within `timeout_s`; Aborted at once when `abort` is called meanwhile.
         """
-        assert not self.size, "it is for one epoch"
+        assert not self.size, "it is for one quorum"
         self.rank, self.size = rank, size
         if size > 1:
             link = self._link = StoreLink(store)

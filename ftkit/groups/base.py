@@ -1,9 +1,9 @@
 """A process group that can be torn down at any moment and formed anew with other members.
 
-Decides who may use which session (one underlying torch group, good for one epoch) and when: `configure`
+Decides who may use which session (one underlying torch group, good for one quorum) and when: `configure`
 builds one within a deadline or gives up at once when told to; `abort` ends it and returns only when
 nothing can write into the tensors any more. How a session is built and ended is the subclass's affair.
-Knows nothing of epochs, votes or etcd.
+Knows nothing of quorums, votes or etcd.
 
 A collective never raises for the state of the group: it returns a Work whose `wait()` raises `Aborted`
 after `abort()`, and `GroupError` after any other failure, or when the group was never configured; so do
@@ -58,7 +58,7 @@ class ProcessGroup(ABC):
     `timeout` is a synonym, a `timedelta` or seconds, as torch and torchft call it.
 
     One thread configures and launches collectives at a time; `abort`, `errored` and `close` may be called
-    from any thread at any moment. `prefix` must be new for each rendezvous: an epoch's id, say.
+    from any thread at any moment. `prefix` must be new for each rendezvous: a quorum's id, say.
     """
 
     takes_host_tensors: ClassVar[bool] = True

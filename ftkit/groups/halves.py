@@ -56,7 +56,7 @@ class HalvedWork(Work):
         return True
 
     def _check(self) -> None:
-        """After an abort the tensor, and the group, may belong to the next epoch."""
+        """After an abort the tensor, and the group, may belong to the next quorum."""
         if self._session.aborted is not None:
             raise Aborted(self._session.aborted)
 

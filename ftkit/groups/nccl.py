@@ -1,4 +1,4 @@
-"""Process groups over NCCL (CUDA tensors): a new communicator for each epoch, aborted when it is over.
+"""Process groups over NCCL (CUDA tensors): a new communicator for each quorum, aborted when it is over.
 
 Waiting for a collective makes the current stream wait, not the CPU. That it has ended well on the device is
 known only to who waits with a timeout, and that is what a vote does. A thread per session aborts the
@@ -188,7 +188,7 @@ class ProcessGroupNCCL(ProcessGroup):
     def _build(self, attempt: Attempt) -> Session:
         torch.cuda.set_device(self._device)  # this thread is new, and would take device 0
         if self._last is not None and not self._last.is_quiet(attempt.left_s()):
-            raise GroupError("a collective of an epoch before is still on the device: this process must end")
+            raise GroupError("a collective of a quorum before is still on the device: this process must end")
         if attempt.size == 1:
             store: Any = HashStore()
         else:
@@ -199,7 +199,7 @@ class ProcessGroupNCCL(ProcessGroup):
         try:
             attempt.check()
             # This forms the communicator, which no abort interrupts. If a member dies meanwhile, this thread
-            # stays behind until torch gives up, and the next epoch is formed beside it.
+            # stays behind until torch gives up, and the next quorum is formed beside it.
             first = backend.allreduce([torch.zeros(1, device=self._device)], dist.AllreduceOptions())
             torch_nccl.formed(backend)
             attempt.cut_parts = abort.begin

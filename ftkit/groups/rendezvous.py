@@ -1,4 +1,4 @@
-"""Meet the peers of an epoch at a store, within a deadline, and give up at once when told to.
+"""Meet the peers of a quorum at a store, within a deadline, and give up at once when told to.
 
 Decides when a rendezvous has failed and whom its error names. torch's calls may block for long inside, so
 each try runs on a thread of its own, which ends as soon as its sockets are cut. What is built once all
@@ -141,7 +141,7 @@ class Attempt:
             self.settled.set()
         try:
             # The destructors of a torch group take some 10 ms, and hold the GIL: not just now, when the
-            # training thread has work to do. But one at a time lingers: epochs in quick succession must not
+            # training thread has work to do. But one at a time lingers: quorums in quick succession must not
             # pile up.
             if self._leftovers and _lingering.acquire(blocking=False):
                 try:

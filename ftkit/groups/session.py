@@ -1,4 +1,4 @@
-"""One underlying torch group, good for one epoch: what `configure` makes and `abort` ends.
+"""One underlying torch group, good for one quorum: what `configure` makes and `abort` ends.
 
 Keeps account of the collectives in flight, so that `drain` can say when the last one has ended. How its
 connections are cut is the subclass's affair. Knows nothing of how the peers met.

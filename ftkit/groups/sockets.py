@@ -3,7 +3,7 @@
 gloo and torch's store drive their sockets with an epoll instance each, and Linux lists what an epoll
 instance watches, with inode numbers, in `/proc/self/fdinfo`. That names exactly the sockets of one group,
 whatever other threads open and close meanwhile. A descriptor number is never trusted alone: it is
-duplicated first, and the duplicate's inode decides. Knows nothing of ranks, epochs or torch.
+duplicated first, and the duplicate's inode decides. Knows nothing of ranks, quorums or torch.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Host the store at which the members of an epoch meet.
+"""Host the store at which the members of a quorum meet.
 
 Each rendezvous has a room, named by its prefix. The store tells all members when the last one has come,
 keeps what they publish, tells those that are left when one breaks off, and forgets the room when the last

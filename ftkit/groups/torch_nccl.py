@@ -10,7 +10,7 @@ there; in 2.16 the older one is gone. Of both this is true:
 * A communicator that is being formed cannot be aborted: the older class waits for it, the newer does nothing.
 
 That is why the newer one's `reconfigure` is not used: it forms a new communicator as well, and one that waits
-for a dead member would hold up the next epoch. A new group for each epoch can be left behind.
+for a dead member would hold up the next quorum. A new group for each quorum can be left behind.
 
 `tests/groups/test_torch_nccl.py` names what a release of torch has changed.
 """

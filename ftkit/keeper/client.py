@@ -25,7 +25,7 @@ import msgspec
 from ftkit import errors
 from ftkit.config import Settings, launch_news
 from ftkit.core import events as ev
-from ftkit.core.model import Epoch
+from ftkit.core.model import Quorum
 from ftkit.errors import FtkitError, KeeperError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import make_progress_memory, progress_path
@@ -89,10 +89,10 @@ class KeeperClient:
         self._connection: Connection | None = None
         self._sent: dict[type, msg.ToKeeper] = {}
         """The last message of each kind that still holds: another keeper would have to know it."""
-        self._running: Epoch | None = None
-        """The epoch that this rank is in, or was offered after it had asked for one."""
-        self._following: Epoch | None = None
-        """The epoch that this rank was offered while it was in the running one."""
+        self._running: Quorum | None = None
+        """The quorum that this rank is in, or was offered after it had asked for one."""
+        self._following: Quorum | None = None
+        """The quorum that this rank was offered while it was in the running one."""
         self._closed = threading.Event()
         self._is_over = False
         """Whether the keeper has said that the group is over: it will end, and is not to be replaced."""
@@ -135,7 +135,7 @@ class KeeperClient:
             self._sent[type(message)] = message
             if isinstance(message, ev.Entered):
                 self._sent.pop(ev.Want, None)
-                if self._following is not None and self._following.id == message.epoch:
+                if self._following is not None and self._following.id == message.quorum_id:
                     self._running = self._following
             connection = self._connection
         if connection is not None:
@@ -210,10 +210,10 @@ class KeeperClient:
             if isinstance(message, ev.Offer):
                 with self._lock:
                     if ev.Want in self._sent:
-                        self._running = message.epoch
+                        self._running = message.quorum
                         self._sent = {k: m for k, m in self._sent.items() if k is ev.Leaving}
                     else:
-                        self._following = message.epoch
+                        self._following = message.quorum
             elif isinstance(message, msg.Refused | msg.Gone):
                 self._is_over = True
             self._on_message(message)

@@ -178,7 +178,7 @@ class CoreDriver:
         """Return for how many seconds etcd's state has been unknown here; None if it never was known.
 
         It is known when etcd answers *and* the core has seen all that had changed. A renewed lease alone
-        proves nothing (I3): the watch may have yet to show the epoch that has replaced this member.
+        proves nothing (I3): the watch may have yet to show the quorum that has replaced this member.
         """
         return None if self._known_at is None else time.monotonic() - self._known_at
 
@@ -187,7 +187,7 @@ class CoreDriver:
         heard, broken, now = self.lease.heard, self._watcher.broken_since, time.monotonic()
         if self._core.record is None or heard == 0.0:
             return
-        if broken is not None:  # it may hide a new epoch, while the lease is kept alive (I3)
+        if broken is not None:  # it may hide a new quorum, while the lease is kept alive (I3)
             heard = max(self._began, min(heard, broken))
         watcher = self._watcher
         found = self._staleness.check(now - heard, now, refresh=watcher.refresh, is_fresh=watcher.is_fresh)

@@ -1,6 +1,6 @@
 """Watch the job's keys in etcd and turn what changes into events for the core.
 
-Each keeper has one watch; the few that may propose an epoch have another one, of `tickets/`, so that a change
+Each keeper has one watch; the few that may propose a quorum have another one, of `tickets/`, so that a change
 of membership costs O(N) messages and not O(N²).
 """
 

@@ -1,4 +1,4 @@
-"""Carry out the core's effects on etcd: write the member's keys, an epoch, an abort, the proof of its death.
+"""Carry out the core's effects on etcd: write the member's keys, a quorum, an abort, the proof of its death.
 
 One thread writes, so that a slow etcd holds up neither the event loop nor the lease. Of each kind only the
 newest effect waits: the core repeats what has not come true. Every write is a transaction that compares
@@ -29,9 +29,9 @@ logger = logging.getLogger(__name__)
 PROOF_TTL_S = 3600
 _RETRIES = 10
 _TWICE_BYTES = 100_000
-"""A larger epoch gets its copy by a request of its own: etcd takes at most 1.5 MB in one."""
+"""A larger quorum gets its copy by a request of its own: etcd takes at most 1.5 MB in one."""
 
-Write = ev.Hold | ev.Depart | ev.PutAbort | ev.PutEpoch | ev.AckControl | Admission | Stats
+Write = ev.Hold | ev.Depart | ev.PutAbort | ev.PutQuorum | ev.AckControl | Admission | Stats
 """What the thread can be asked for: effects of the core, the group's admission, and figures to publish."""
 
 
@@ -137,8 +137,8 @@ class EtcdWriter:
             return self._depart(write)
         if isinstance(write, ev.PutAbort):
             return self._put_abort(write.abort)
-        if isinstance(write, ev.PutEpoch):
-            self._put_epoch(write)
+        if isinstance(write, ev.PutQuorum):
+            self._put_quorum(write)
         elif isinstance(write, ev.AckControl):
             self._acknowledge(self._keys.control_of(write.what, self._replica_id))
         elif isinstance(write, Admission):
@@ -287,7 +287,7 @@ class EtcdWriter:
         return answer.succeeded or not self._learn(answer.found.get(self._member))
 
     def _before(self, abort: Abort) -> Unchanged | None:
-        """Return as a condition how the `abort` key stands; None if it ends this epoch, or a later one."""
+        """Return as a condition how the `abort` key stands; None if it ends this quorum, or a later one."""
         seen, self._abort_seen = self._abort_seen, None  # if the watch lags, the next try reads
         if seen is not None and not (isinstance(seen.value, Abort) and seen.value.epoch >= abort.epoch):
             return Unchanged(self._keys.abort, seen.revision)
@@ -306,35 +306,35 @@ class EtcdWriter:
     # -- the job's keys ----------------------------------------------------------------------------
 
     def _put_abort(self, abort: Abort) -> bool:
-        """Put `abort`, unless one for this or a later epoch stands there."""
+        """Put `abort`, unless one for this or a later quorum stands there."""
         as_it_is = self._before(abort)
         put = Put(self._keys.abort, encode(abort))
         return as_it_is is None or self._etcd.txn([as_it_is], [put]).succeeded
 
-    def _put_epoch(self, effect: ev.PutEpoch) -> None:
-        """Put the epoch and its copy in the timeline, if nobody has put one since this one was decided."""
-        epoch, now = effect.epoch, time.time()
-        number = max(epoch.id, number_by_time(now)) if effect.by_time else epoch.id
-        epoch = msgspec.structs.replace(epoch, id=number, time=epoch.time or now)
-        value = encode(epoch)
+    def _put_quorum(self, effect: ev.PutQuorum) -> None:
+        """Put the quorum and its copy in the timeline, if nobody has put one since this one was decided."""
+        quorum, now = effect.quorum, time.time()
+        number = max(quorum.id, number_by_time(now)) if effect.by_time else quorum.id
+        quorum = msgspec.structs.replace(quorum, id=number, time=quorum.time or now)
+        value = encode(quorum)
         over = Delete(self._keys.finished)  # who finished before the others has not ended the training
-        oldest = self._keys.timeline_of(max(0, epoch.id - timeline_kept(len(value)) + 1))
+        oldest = self._keys.timeline_of(max(0, quorum.id - timeline_kept(len(value)) + 1))
         timeline: list[Op] = [
-            Put(self._keys.timeline_of(epoch.id), value),
+            Put(self._keys.timeline_of(quorum.id), value),
             Delete(self._keys.timeline, oldest),
         ]
         fits_twice = len(value) <= _TWICE_BYTES
         answer = self._etcd.txn(
             [
-                Unchanged(self._keys.epoch, effect.revision),
+                Unchanged(self._keys.quorum, effect.revision),
                 *(Unchanged(self._keys.member_of(name), 0) for name in effect.absent),
             ],
-            [Put(self._keys.epoch, value), over, *(timeline if fits_twice else ())],
+            [Put(self._keys.quorum, value), over, *(timeline if fits_twice else ())],
         )
         if not answer.succeeded:
             self._post(ev.ProposalFailed())
             return
-        logger.info("epoch %d proposed: %s", epoch.id, epoch.reason)
+        logger.info("quorum %d proposed: %s", quorum.id, quorum.reason)
         if not fits_twice:
             self._etcd.txn([], timeline)
 

@@ -1,4 +1,4 @@
-"""The life of a replica group: its ranks connect, it joins the job, its ranks ask for epochs, it ends.
+"""The life of a replica group: its ranks connect, it joins the job, its ranks ask for quorums, it ends.
 
 One thread runs the event loop, and all state of `Keeper` belongs to it. What may block has threads of its
 own, which hand over what they learn: `rank_connections.py` what the ranks say, `liveness.py` how their
@@ -69,13 +69,13 @@ class Keeper:
         self._is_ending = False
         """Whether the group has died, left or been refused; it may remain to tell etcd."""
         self._waiting = ""
-        """Why the core says that there is no epoch yet."""
+        """Why the core says that there is no quorum yet."""
         self._last_error = ("", 0.0)
         """What went wrong with etcd last, and when; empty once it answers again."""
         self._herald = Herald(*request.launch)
         self._stats = StatsSchedule(settings.stats_interval)
         self._speaks = False
-        """Whether this member publishes an epoch's first step at once, for all: they take it together."""
+        """Whether this member publishes a quorum's first step at once, for all: they take it together."""
         self._progress: ProgressReader | None = None
         self._progress_file = request.progress_file
         try:
@@ -165,8 +165,8 @@ class Keeper:
     def _on_effect(self, effect: ev.RankEffect) -> None:
         if isinstance(effect, ev.Offer):
             self._group.offered()
-            self._speaks = effect.epoch.seats[0].replica_id == self._name
-            self._herald.formed(effect.epoch.id, tuple(s.replica_id for s in effect.epoch.seats))
+            self._speaks = effect.quorum.seats[0].replica_id == self._name
+            self._herald.formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.seats))
         elif isinstance(effect, ev.Waiting):
             self._waiting = effect.reason
             self._herald.waits(effect.reason)

@@ -15,7 +15,7 @@ import msgspec
 
 from ftkit.config import Settings
 from ftkit.core.events import RankEffect, RankEvent
-from ftkit.core.model import Epoch, Run
+from ftkit.core.model import Quorum, Run
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -67,8 +67,8 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     user_data: dict[str, str] = {}
     trains_locally: bool = False
     """Whether the manager's steps are rounds of local training."""
-    running: Epoch | None = None
-    """The last epoch that the keeper before this one offered to the rank."""
+    running: Quorum | None = None
+    """The last quorum that the keeper before this one offered to the rank."""
     run: Run = Run()
     may_be_left_out: bool = False
     """Whether the script can leave this training out, where the others are in a later one."""

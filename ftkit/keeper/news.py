@@ -26,7 +26,7 @@ class Waits(msgspec.Struct, frozen=True, tag="waits"):
 
 
 class Formed(msgspec.Struct, frozen=True, tag="formed"):
-    """The group is in a new epoch."""
+    """The group is in a new quorum."""
 
     group: str
     epoch: int
@@ -36,7 +36,7 @@ class Formed(msgspec.Struct, frozen=True, tag="formed"):
 
 
 class Trains(msgspec.Struct, frozen=True, tag="trains"):
-    """The group has committed its first step in an epoch."""
+    """The group has committed its first step in a quorum."""
 
     group: str
     step: int
@@ -78,12 +78,12 @@ class Herald:
         """Say what the group waits for."""
         self.tell(Waits(self._group, why[:_LONGEST]))
 
-    def formed(self, epoch: int, members: tuple[str, ...]) -> None:
-        """Say who is in the new epoch."""
-        self.tell(Formed(self._group, epoch, len(members), members[:_MOST_NAMES]))
+    def formed(self, quorum_id: int, members: tuple[str, ...]) -> None:
+        """Say who is in the new quorum."""
+        self.tell(Formed(self._group, quorum_id, len(members), members[:_MOST_NAMES]))
 
     def trains(self, step: int) -> None:
-        """Say that the group trains in a new epoch."""
+        """Say that the group trains in a new quorum."""
         self.tell(Trains(self._group, step, self.unit))
 
     def ends(self, step: int, *, finished: bool, asked: bool) -> None:

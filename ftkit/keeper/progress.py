@@ -34,7 +34,7 @@ class StepPhase(enum.IntEnum):
 
     STARTING = 0
     WAITING = 1
-    """For an epoch."""
+    """For a quorum."""
     CONFIGURING = 2
     HEALING = 3
     COMPUTE = 4
@@ -131,7 +131,7 @@ class ProgressReader(_Slots):
     def read(self, rank: int) -> RankProgress:
         """Return a rank's slot; one that is being written at this moment is read again."""
         for _ in range(100):
-            mark, epoch, step, phase, *rest, last = _RECORD.unpack_from(self.memory, rank * _SLOT)
+            mark, quorum, step, phase, *rest, last = _RECORD.unpack_from(self.memory, rank * _SLOT)
             if mark == last:
                 break
-        return RankProgress(mark, Version(epoch, step), StepPhase(phase), *rest)
+        return RankProgress(mark, Version(quorum, step), StepPhase(phase), *rest)

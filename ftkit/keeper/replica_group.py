@@ -1,6 +1,6 @@
 """Make one event for the core of what the ranks of a replica group say, each for itself.
 
-The group wants an epoch when all its ranks do, and leaves when all do; one rank is enough for it to fail or
+The group wants a quorum when all its ranks do, and leaves when all do; one rank is enough for it to fail or
 to die. Pure: no sockets, no clock.
 """
 
@@ -70,7 +70,7 @@ class ReplicaGroup:
             training=first.run.training,
         )
         offered = [h.running for h in self.hellos.values() if h.running is not None]
-        running = max(offered, key=lambda epoch: epoch.id, default=None)
+        running = max(offered, key=lambda quorum: quorum.id, default=None)
         return ev.Ready(record=record, running=running, run=first.run)
 
     def hear(self, rank: int, message: ev.Want | ev.Entered | ev.Failed | ev.Leaving) -> None:
@@ -92,15 +92,15 @@ class ReplicaGroup:
         return [*urgent, *(event for event in self._merged if event not in before)]
 
     def _merged_entered(self) -> ev.Entered | None:
-        """Return the epoch that all ranks are in, with a version once all have committed a step there."""
+        """Return the quorum that all ranks are in, with a version once all have committed a step there."""
         said = list(self._entered.values())
-        if len(said) < self.size or len({e.epoch for e in said}) > 1:
+        if len(said) < self.size or len({e.quorum_id for e in said}) > 1:
             return None
         versions = [e.version for e in said if e.version is not None]
-        return ev.Entered(said[0].epoch, min(versions) if len(versions) == self.size else None)
+        return ev.Entered(said[0].quorum_id, min(versions) if len(versions) == self.size else None)
 
     def _merged_want(self) -> ev.Want | None:
-        """Return what the group asks for, when all ranks have asked for the next epoch."""
+        """Return what the group asks for, when all ranks have asked for the next quorum."""
         wants = [self._wants[r] for r in sorted(self._wants)]
         if len(wants) < self.size:
             return None
@@ -116,11 +116,11 @@ class ReplicaGroup:
 
     @property
     def asks(self) -> bool:
-        """Say whether a rank waits for an epoch."""
+        """Say whether a rank waits for a quorum."""
         return bool(self._wants)
 
     def offered(self) -> None:
-        """Note that an epoch was offered to all ranks: if all have asked for one, this is it."""
+        """Note that a quorum was offered to all ranks: if all have asked for one, this is it."""
         if len(self._wants) == self.size:
             self._wants.clear()
 

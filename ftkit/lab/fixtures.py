@@ -51,11 +51,11 @@ class LaunchedJob:
         return roster
 
     def wait_training(self, *names: str, after: int = 0, timeout_s: float = 60.0) -> int:
-        """Wait until exactly these groups form an epoch, one later than `after`; return its number."""
+        """Wait until exactly these groups form a quorum, one later than `after`; return its number."""
 
         roster = self.wait(
             lambda roster: roster.epoch.id > after and roster.training == set(names),
-            f"an epoch of {', '.join(names)}",
+            f"a quorum of {', '.join(names)}",
             timeout_s,
         )
         return roster.epoch.id

@@ -1,4 +1,4 @@
-"""Put the lines of all journals together: who trains, in which epoch and step, and which steps count.
+"""Put the lines of all journals together: who trains, in which quorum and step, and which steps count.
 
 Pure: lines go in, in pieces if need be, and answers come out. The oracle says whether they are right.
 """
@@ -130,15 +130,15 @@ class History:
         return [self._last.get(key) for key in self._of if key[0] == replica] or [None]
 
     def newest(self) -> Line | None:
-        """Return the newest committed step of all: later epochs beat more steps."""
+        """Return the newest committed step of all: later quorums beat more steps."""
         return max(self._last.values(), key=lambda line: (line.epoch, line.step), default=None)
 
-    def together(self, replicas: Iterable[str], after_epoch: int = 0) -> bool:
-        """Say whether these are the members of one epoch, a later one than given, and each has committed."""
+    def together(self, replicas: Iterable[str], after_quorum: int = 0) -> bool:
+        """Say whether these are the members of one quorum, a later one than given, and each has committed."""
         names = tuple(sorted(replicas))
         last = [step for name in names for step in self.last_commits(name)]
-        epochs = {step.epoch if step is not None and step.members == names else 0 for step in last}
-        return len(epochs) == 1 and min(epochs) > after_epoch
+        quorums = {step.epoch if step is not None and step.members == names else 0 for step in last}
+        return len(quorums) == 1 and min(quorums) > after_quorum
 
     @property
     def commits_of_all(self) -> list[Line]:
@@ -150,7 +150,7 @@ class History:
     def lineage(self) -> list[Line]:
         """Return the committed steps that count, one line for each step number.
 
-        An epoch goes on from the state that lived on. What earlier ones had committed beyond it died with its
+        A quorum goes on from the state that lived on. What earlier ones had committed beyond it died with its
         holders: a step before the others heard of it, or many, when a job was resumed from a checkpoint.
         """
         found: list[Line] = []

@@ -233,7 +233,7 @@ class LocalJob:
         self.launch(name, self.etcd.urls)
 
     def together(self) -> bool:
-        """Say whether all groups commit in one epoch, each after what was last done to it."""
+        """Say whether all groups commit in one quorum, each after what was last done to it."""
         busy = self.lasting or self.waiting
         return not busy and self.history.together(self.names) and self.fit() == set(self.names)
 

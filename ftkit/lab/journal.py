@@ -73,11 +73,11 @@ class Line(msgspec.Struct, kw_only=True):
 
     @property
     def state(self) -> Version:
-        """The version that a committed step, a hash or an end names; a broken state's epoch is negative."""
+        """The version that a committed step, a hash or an end names; a broken state's quorum is negative."""
         if not self.version:
             return Version(self.epoch, self.step)
-        epoch, _, step = self.version.rpartition("-")
-        return Version(int(epoch), int(step))
+        quorum, _, step = self.version.rpartition("-")
+        return Version(int(quorum), int(step))
 
 
 TOLD = frozenset({"start", "draw", "inner", "step", "event", "hash", "eval", "end"})

@@ -38,7 +38,7 @@ class _Group:
     unit: str = "step"
     end: Ends | None = None
     """What it has told at its end, since its last start; before that, only with which step it began."""
-    was_in_epoch: bool = False
+    was_in_quorum: bool = False
     """Since its last start."""
     overdue_at: float = math.inf
     """When to say that it has left because it was asked to, and its process has not ended."""
@@ -54,7 +54,7 @@ class Standing:
     def __init__(self, job: str, names: Iterable[str], now: float) -> None:
         self._job = job
         self._groups = {name: _Group(now) for name in names}
-        self._first_epoch = 0
+        self._first_quorum = 0
         self._etcd = ""
         """Why etcd cannot be used, until it can."""
 
@@ -62,7 +62,7 @@ class Standing:
         """The group's processes were started."""
         group = self._groups[name]
         group.runs, group.joined, group.why, group.why_since = True, False, "", now
-        group.end, group.was_in_epoch, group.overdue_at = None, False, math.inf
+        group.end, group.was_in_quorum, group.overdue_at = None, False, math.inf
 
     def ended(self, name: str, now: float) -> None:
         """A process of the group has ended, and so the group will."""
@@ -79,11 +79,11 @@ class Standing:
     def was_asked(self, name: str) -> bool:
         """Say whether the group has trained since its last start, and left because it was asked to."""
         group = self._groups[name]
-        return group.was_in_epoch and group.end is not None and group.end.asked
+        return group.was_in_quorum and group.end is not None and group.end.asked
 
     def has_trained(self, name: str) -> bool:
         """Say whether it has trained then, and left of its own accord."""
-        return self._groups[name].was_in_epoch and not self.was_asked(name)
+        return self._groups[name].was_in_quorum and not self.was_asked(name)
 
     def has_finished(self, name: str) -> bool:
         """Say whether it has told then that training has come to its own end."""
@@ -107,7 +107,7 @@ class Standing:
             return []
         group.joined = True
         if isinstance(news, Formed):
-            group.why, group.was_in_epoch = "", True
+            group.why, group.was_in_quorum = "", True
             return self._formed(group, news)
         if isinstance(news, Trains):
             group.unit = news.unit
@@ -124,15 +124,15 @@ class Standing:
         return []
 
     def _formed(self, group: _Group, news: Formed) -> list[str]:
-        first = not self._first_epoch
-        self._first_epoch = self._first_epoch or news.epoch
-        if news.epoch > self._first_epoch and group.step is None:
+        first = not self._first_quorum
+        self._first_quorum = self._first_quorum or news.epoch
+        if news.epoch > self._first_quorum and group.step is None:
             group.missed = True  # it comes later than the others
         if not first:
             return []
         more = news.num_members - len(news.members)
         names = ", ".join(news.members) + (f" and {more} more" if more else "")
-        return [f"epoch {news.epoch} has formed, training begins: {names}"]
+        return [f"quorum {news.epoch} has formed, training begins: {names}"]
 
     def _trains(self, name: str, group: _Group, step: int, now: float) -> list[str]:
         again = "" if group.step is None else " again"

@@ -103,7 +103,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     def _prepared(self) -> Prepared:
         """Made when Fabric launches."""
         prepared = Prepared(shards=self._shards, **self._settings)
-        engine_of(prepared.manager).on_epoch(self._take_place)
+        engine_of(prepared.manager).on_quorum(self._take_place)
         return prepared
 
     @property
@@ -230,7 +230,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     def _tell(self, obj: Any, src: int) -> Any:
         """Return the number that one process has, on all of them; None if it has none."""
-        told = tell(self.manager, obj, src) if self.manager.epoch else None
+        told = tell(self.manager, obj, src) if self.manager.quorum_id else None
         self._take_place()
         return told
 
@@ -248,7 +248,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         resumes = isinstance(state, dict) and any(
             isinstance(o, torch.optim.Optimizer) for o in state.values()
         )
-        if place is not None and resumes and not self.manager.epoch:
+        if place is not None and resumes and not self.manager.quorum_id:
             self._prepared.load_state_dict(place)
         return found
 

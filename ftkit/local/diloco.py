@@ -236,7 +236,7 @@ class DiLoCo:
             # fixed delay.
             overdue = self._round.since >= 2 * self._interval
             blocked = self._blocked
-            late = blocked or (overdue and not (self._schedule.delay is None and rounds.in_epoch))
+            late = blocked or (overdue and not (self._schedule.delay is None and rounds.in_quorum))
             if rounds.received:
                 self._adopt()
             elif rounds.state is State.DONE:
@@ -252,7 +252,7 @@ class DiLoCo:
                 rounds.wait()
             elif self._round.since < self._due and not rounds.wanted and not blocked:
                 return
-            elif rounds.in_epoch:
+            elif rounds.in_quorum:
                 if self._schedule.delay is None and not blocked:
                     self._round.scheduled, self._round.asked_for = self._round.since >= self._due, False
                     self._round.stream = self._dealer.words()
@@ -323,7 +323,7 @@ class DiLoCo:
         self._engine.note_merge(self.last_round.number, healed=healed)
 
     def _told(self) -> Place:
-        assert self._rounds.place is not None, "an epoch was joined"
+        assert self._rounds.place is not None, "a quorum was joined"
         return self._rounds.place
 
     def _take_global(self) -> None:
@@ -405,7 +405,7 @@ class DiLoCo:
     def _hold_global(self) -> None:
         """See that the global parameters are there, and the model's own may change for a while.
 
-        Before the first epoch they are the model's. Later a snapshot may still be copied; and with several
+        Before the first quorum they are the model's. Later a snapshot may still be copied; and with several
         ranks none may step its part of them before the others.
         """
         if not self._begun and self._resumed_at is None:

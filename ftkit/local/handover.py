@@ -56,14 +56,14 @@ class Handover(Generic[Place]):
         self._wake = wake
         # What the training thread knows; nobody else changes it.
         self.state = State.RESTING
-        self.in_epoch = False
-        """Whether the members are connected and healed; else the next epoch forms, beside training."""
+        self.in_quorum = False
+        """Whether the members are connected and healed; else the next quorum forms, beside training."""
         self.failed = False
         """Whether the round has failed once: it is repeated, but training does not wait for it any more."""
         self.received = False
         """Whether the global parameters were received from others: the model has to take them."""
         self.ahead = 0
-        """Inner steps since the last round, of the member that has made most, when the epoch began."""
+        """Inner steps since the last round, of the member that has made most, when the quorum began."""
         self.wanted = 0
         """Rounds that somebody wants at once."""
         self.place: Place | None = None
@@ -139,7 +139,7 @@ class Handover(Generic[Place]):
         self._wake()
 
     def wait_copied(self) -> None:
-        """Wait until the snapshot is copied; when an epoch has to form first, it is taken back."""
+        """Wait until the snapshot is copied; when a quorum has to form first, it is taken back."""
         while self.state is State.COPYING and self.error is None:
             self.wait()
 
@@ -152,14 +152,14 @@ class Handover(Generic[Place]):
     # -- news: told by the round thread, heard on the training thread ----------------------------------
 
     def left(self) -> None:
-        """The epoch is over, and another one forms."""
+        """The quorum is over, and another one forms."""
         if self.state is State.COPYING:
             self.state, self._request = State.RESTING, None
-        self.in_epoch, self.failed = False, self.under_way
+        self.in_quorum, self.failed = False, self.under_way
 
     def joined(self, place: Place, *, ahead: int, wanted: int, received: bool, committed: bool) -> None:
-        """All members are in an epoch and healed. `committed`: that has ended the last round, too."""
-        self.in_epoch, self.place, self.ahead, self.wanted = True, place, ahead, wanted
+        """All members are in a quorum and healed. `committed`: that has ended the last round, too."""
+        self.in_quorum, self.place, self.ahead, self.wanted = True, place, ahead, wanted
         if received:  # a snapshot of before means nothing any more
             self.received, self.state, self._request = True, State.RESTING, None
         elif committed:

@@ -1,6 +1,6 @@
-"""The round thread of local training: epochs, heals and rounds happen here, while training goes on.
+"""The round thread of local training: quorums, heals and rounds happen here, while training goes on.
 
-It decides when a round begins, is repeated, or waits for an epoch. What a round consists of is handed in
+It decides when a round begins, is repeated, or waits for a quorum. What a round consists of is handed in
 (`Round`); all that it asks of the other members goes through `Peers`, and all that it exchanges with the
 training thread through `Handover`.
 
@@ -66,7 +66,7 @@ class Round(Protocol[PlaceOf]):
         """Take over the global parameters of the others."""
 
     def joined(self) -> None:
-        """An epoch was joined, or is not: the state is not read or written from outside any more."""
+        """A quorum was joined, or is not: the state is not read or written from outside any more."""
 
 
 class RoundThread(Generic[Place]):
@@ -83,11 +83,11 @@ class RoundThread(Generic[Place]):
         self._closed = False
         # What only the round thread looks at.
         self._stage = State.RESTING
-        """GATHERING, or REDUCING from the copy on until the round is committed; whatever epochs do."""
+        """GATHERING, or REDUCING from the copy on until the round is committed; whatever quorums do."""
         self._request = Request(snapshot=False)
         """The one that is being met."""
         self._healed = self._settled = False
-        """How the last epoch was joined."""
+        """How the last quorum was joined."""
         self._is_new = True
         """Whether this member has yet to begin to train."""
         self._handing_over = False
@@ -99,7 +99,7 @@ class RoundThread(Generic[Place]):
     def start(self) -> None:
         """Join the job, and wait until that is done and this member healed."""
         self._thread.start()
-        while not self.handover.in_epoch:
+        while not self.handover.in_quorum:
             self.handover.wait()
             self.check()
 
@@ -163,16 +163,16 @@ class RoundThread(Generic[Place]):
         self._peers.rest(self._has_reason)
         idle = self._stage is State.RESTING and not self.handover.requested
         if self._parts():
-            self._peers.end_epoch("a member hands over what it has learnt, and leaves")
+            self._peers.end_quorum("a member hands over what it has learnt, and leaves")
         elif idle and (self._peers.can_move_on() or self._peers.must_leave()):
-            self._peers.end_epoch("somebody joins or leaves between two rounds")
+            self._peers.end_quorum("somebody joins or leaves between two rounds")
         closed, over, idle = map(
             bool, self._peers.in_group([self._closed, self._peers.is_over(), idle], comes_late=True)
         )
         if closed:  # on the other ranks, too, at the end of the same inner step
             return False
         if over:
-            self._leave_epoch()
+            self._leave_quorum()
             self._join()
         elif not idle:
             self._attempt()
@@ -186,15 +186,15 @@ class RoundThread(Generic[Place]):
         may_go = self._peers.can_move_on() or self._peers.must_leave()
         return under_way or self._closed or self._parts() or may_go
 
-    def _leave_epoch(self) -> None:
-        """Let training go on while the next epoch forms, and hear whether this member is to leave."""
+    def _leave_quorum(self) -> None:
+        """Let training go on while the next quorum forms, and hear whether this member is to leave."""
         self._request = self._request._replace(held=self._request.held and self._request.firmly)
         self.handover.tell(self.handover.left)
         if not self._handing_over and self._peers.in_group([self._peers.is_leaving()])[0]:
             self._handing_over, self._asks = True, self._num_fragments
 
     def _join(self) -> None:
-        """Be in an epoch, and greet its members: how far they are, and how many rounds are wanted at once."""
+        """Be in a quorum, and greet its members: how far they are, and how many rounds are wanted at once."""
         while True:
             if self._handing_over:
                 self._peers.leave_within(PARTING_S)
@@ -208,7 +208,7 @@ class RoundThread(Generic[Place]):
                     self._peers.leave_within(math.inf)
                 break
             except GroupError as error:
-                logger.debug("an epoch was over before its members had greeted: %s", error)
+                logger.debug("a quorum was over before its members had greeted: %s", error)
             finally:
                 self._round.joined()
         received, committed = map(bool, self._peers.in_group([self._healed, self._settled]))
@@ -245,7 +245,7 @@ class RoundThread(Generic[Place]):
         self._peers.start_round()
         try:
             if self._closed:  # the others make it without this member
-                self._peers.end_epoch("training has ended at a member")
+                self._peers.end_quorum("training has ended at a member")
             else:
                 self._round.reduce(self._peers)
         except GroupError as error:
@@ -270,7 +270,7 @@ class RoundThread(Generic[Place]):
         self.handover.tell(self.handover.gathered)
         self._peers.wait(lambda: self.handover.requested or self._closed)
         if not self.handover.requested:
-            self._peers.end_epoch("training has ended at a member")
+            self._peers.end_quorum("training has ended at a member")
             raise GroupError("training has ended here")
         self._request = self.handover.take_request()
         self._copy()

@@ -32,7 +32,7 @@ class Place:
     number: int
     """Rounds that have been committed."""
     version: Version
-    """The name of the global parameters: the epoch in which they were agreed on, and `number`."""
+    """The name of the global parameters: the quorum in which they were agreed on, and `number`."""
     members: tuple[str, ...]
     """Who took part, in the order of their ranks; empty when this member has received the result."""
     inner_steps: int
@@ -211,7 +211,7 @@ class FragmentRound:
         return self._state()
 
     def joined(self) -> None:
-        """The manager has joined an epoch, or failed to: the state is not read or written any more."""
+        """The manager has joined a quorum, or failed to: the state is not read or written any more."""
         if self._open:
             self._open = False
             self._lock.release()

@@ -10,7 +10,7 @@ import time
 import uuid
 
 from ftkit.core import events as ev
-from ftkit.core.model import Epoch, Record, Seat, number_by_time
+from ftkit.core.model import Quorum, Record, Seat, number_by_time
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 
@@ -31,7 +31,7 @@ class LoneKeeper(KeeperClient):
         self._on_message(msg.Heartbeat(etcd_age_s=-math.inf))  # it never waits for word from etcd
 
     def send(self, message: msg.ToKeeper) -> None:
-        """Offer an epoch of this group alone to a rank that asks for one, and let it leave."""
+        """Offer a quorum of this group alone to a rank that asks for one, and let it leave."""
         if isinstance(message, ev.Want):
             number = max(message.version.epoch, message.left, message.offered or 0) + 1
             if number > 1 and not message.left:  # from a checkpoint, perhaps not for the first time
@@ -39,8 +39,8 @@ class LoneKeeper(KeeperClient):
             name = self._settings.replica_id
             seat = Seat(name, self._incarnation, message.version)
             record = Record(replica_id=name, incarnation=self._incarnation)  # there is nobody to reach
-            epoch = Epoch(id=number, seats=(seat,), proposer=name, reason="alone")
-            self._on_message(ev.Offer(epoch=epoch, records={name: record}))
+            quorum = Quorum(id=number, seats=(seat,), proposer=name, reason="alone")
+            self._on_message(ev.Offer(quorum=quorum, records={name: record}))
         elif isinstance(message, ev.Goodbye):
             self._on_message(msg.Gone())
 

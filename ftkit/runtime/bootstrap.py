@@ -36,7 +36,7 @@ _trainings: Counter[tuple[str, str]] = Counter()
 
 
 class Bootstrap:
-    """What a rank has to set up once, before its first epoch."""
+    """What a rank has to set up once, before its first quorum."""
 
     def __init__(
         self,

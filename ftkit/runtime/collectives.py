@@ -2,7 +2,7 @@
 
 A gradient bucket is handed back to DDP only when the whole backward pass has been reduced. Until then this
 replica's own gradients still exist, so a step whose peer has died can be salvaged: put the own gradients
-back, and reduce again among the survivors. It knows neither epochs nor votes.
+back, and reduce again among the survivors. It knows neither quorums nor votes.
 
 On a GPU the end of a backward pass is the one moment in which the CPU waits for the device. What is reduced
 on its own is handed out in the order of the stream, and the step ends when that has ended well, too.

@@ -1,7 +1,7 @@
-"""What connects the members of one epoch: the votes, and the gradients' process group.
+"""What connects the members of one quorum: the votes, and the gradients' process group.
 
-They are met together, aborted together, and live exactly as long as the epoch. The members of the epoch that
-follows can be met while this one goes on. Only what the ranks of one group tell each other outlives an epoch:
+They are made together, aborted together, and live as long as the quorum. The members of the quorum that
+follows can be met while this one goes on. Only what the ranks of one group tell each other outlives a quorum:
 they go from phase to phase together, whatever becomes of it.
 """
 
@@ -18,7 +18,7 @@ from torch.distributed import Work
 
 from ftkit.config import Settings
 from ftkit.config.values import WILDCARDS
-from ftkit.core.model import Epoch, Record
+from ftkit.core.model import Quorum, Record
 from ftkit.core.plane import Plane, plane_of
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.ballots import BallotBox
@@ -48,7 +48,7 @@ class Connections:
         """
         self._boxes = boxes
         self.shares: Shares | None = None
-        """Who holds what, in an epoch whose groups divide the model in different ways."""
+        """Who holds what, in a quorum whose groups divide the model in different ways."""
         self._settings = settings
         self.data = data
         self.votes = self._box(settings.collective_timeout)
@@ -59,13 +59,13 @@ class Connections:
         self._forming: Task | None = None
         self._form_error: Exception | None = None
         self._ahead: dict[int, BallotBox] = {}
-        """The votes of epochs whose members are met while another one goes on."""
+        """The votes of quorums whose members are met while another one goes on."""
         self._newest_met = 0
         """The newest of them whose members have all come."""
         self._previous: BallotBox | None = None
-        """The votes of an epoch before, in which somebody may still read the last one."""
+        """The votes of a quorum before, in which somebody may still read the last one."""
         self._meetings: list[Task] = []
-        """Of epochs that are met beside the running one; there may be several, if one replaces another."""
+        """Of quorums that are met beside the running one; there may be several, if one replaces another."""
         self._lock = threading.Lock()
         self._aborted: str | None = "not configured yet"
 
@@ -98,15 +98,15 @@ class Connections:
         """Return what each rank of this group says, a number that is not negative; raises like `agree`."""
         return [word] if self.group_votes is None else told_by_each(self.group_votes, word)
 
-    # -- the members of an epoch -----------------------------------------------------------------------
+    # -- the members of a quorum -----------------------------------------------------------------------
 
     def allow_meeting(self) -> None:
         """Allow the next `meet`; an `abort` from here on also stops one that is on its way."""
         with self._lock:
             self._aborted = None
 
-    def meet(self, epoch: Epoch, records: Mapping[str, Record]) -> None:
-        """Connect to the members of an epoch for their votes, unless that has been done ahead.
+    def meet(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
+        """Connect to the members of a quorum for their votes, unless that has been done ahead.
 
         Raises:
             Aborted: `abort` was called meanwhile.
@@ -114,28 +114,28 @@ class Connections:
         """
         with self._lock:  # an abort comes before this, or ends the new votes
             self._check()
-            ahead = self._ahead.pop(epoch.id, None)
+            ahead = self._ahead.pop(quorum.id, None)
             self.close_previous()
             self._previous = self.votes
             self.votes = self._box(self._settings.collective_timeout) if ahead is None else ahead
         if ahead is None:
-            self._configure(self.votes, epoch, records)
-            if epoch.after:
+            self._configure(self.votes, quorum, records)
+            if quorum.after:
                 self.votes.highest([0])  # as those do who meet it ahead
-        elif self._newest_met < epoch.id:
+        elif self._newest_met < quorum.id:
             raise GroupError("its members have not met")
-        self.drop_ahead("another epoch was entered")
-        self._note_shares(self._place(epoch, records)[0])
+        self.drop_ahead("another quorum was entered")
+        self._note_shares(self._place(quorum, records)[0])
         self._check()
 
-    def _place(self, epoch: Epoch, records: Mapping[str, Record]) -> tuple[Plane, str, str]:
+    def _place(self, quorum: Quorum, records: Mapping[str, Record]) -> tuple[Plane, str, str]:
         """Return who meets this rank, at which store, and under which name."""
-        plane = plane_of(epoch, records, self._settings.replica_id, self._settings.group_rank)
-        store = records[epoch.seats[0].replica_id].rendezvous
-        return plane, store, f"{self._settings.job}/{epoch.id}/{plane.name}"
+        plane = plane_of(quorum, records, self._settings.replica_id, self._settings.group_rank)
+        store = records[quorum.seats[0].replica_id].rendezvous
+        return plane, store, f"{self._settings.job}/{quorum.id}/{plane.name}"
 
-    def _configure(self, votes: BallotBox, epoch: Epoch, records: Mapping[str, Record]) -> None:
-        plane, store, name = self._place(epoch, records)
+    def _configure(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
+        plane, store, name = self._place(quorum, records)
         word = msgspec.msgpack.encode(self._boxes()) if plane.groups else None
         limit = self._settings.rendezvous_timeout
         votes.configure(store, f"{name}/votes", plane.rank, plane.size, timeout_s=limit, word=word)
@@ -161,36 +161,36 @@ class Connections:
         plane, words = self.shares.plane, told_by_each(self.votes, word)
         return sum(words[place] for place in plane.groups[plane.group]) % WRAP or 1
 
-    def meet_ahead(self, epoch: Epoch, records: Mapping[str, Record]) -> None:
-        """Connect to the members of an epoch while another one goes on; GroupError if not all have come."""
+    def meet_ahead(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
+        """Connect to the members of a quorum while another one goes on; GroupError if not all have come."""
         votes = self._box(self._settings.collective_timeout)
         with self._lock:
-            self._ahead[epoch.id] = votes
-        self._configure(votes, epoch, records)
+            self._ahead[quorum.id] = votes
+        self._configure(votes, quorum, records)
         votes.highest([0])  # all have come
-        self._newest_met = max(self._newest_met, epoch.id)
+        self._newest_met = max(self._newest_met, quorum.id)
 
     def beside(self, work: Callable[[], None]) -> None:
-        """Begin to meet an epoch beside the running one; `close` waits for the end of it.
+        """Begin to meet a quorum beside the running one; `close` waits for the end of it.
 
         A thread that is still in torch's own code when the process ends would end that with an error.
         """
         under_way = [task for task in self._meetings if not task.wait(0)]
         self._meetings = [*under_way, self.pool.start(work, "ftkit-meet")]
 
-    def is_ready(self, epoch: int) -> bool:
-        """Say whether the members of an epoch have been met, and are still there."""
-        votes = self._ahead.get(epoch)
-        return votes is not None and votes.configured and self._newest_met >= epoch
+    def is_ready(self, quorum_id: int) -> bool:
+        """Say whether the members of a quorum have been met, and are still there."""
+        votes = self._ahead.get(quorum_id)
+        return votes is not None and votes.configured and self._newest_met >= quorum_id
 
-    def abort_ahead(self, epoch: int, why: str) -> None:
-        """An epoch is over before it was entered; any thread."""
-        votes = self._ahead.get(epoch)
+    def abort_ahead(self, quorum_id: int, why: str) -> None:
+        """A quorum is over before it was entered; any thread."""
+        votes = self._ahead.get(quorum_id)
         if votes is not None:
             votes.abort(why)
 
     def drop_ahead(self, why: str) -> None:
-        """Give up the epochs that were to follow."""
+        """Give up the quorums that were to follow."""
         with self._lock:
             dropped, self._ahead = self._ahead, {}
         for votes in dropped.values():
@@ -198,14 +198,14 @@ class Connections:
             votes.close()
 
     def close_previous(self) -> None:
-        """All members have come to the epoch that was met ahead: nobody reads the last vote before it."""
+        """All members have come to the quorum that was met ahead: nobody reads the last vote before it."""
         before, self._previous = self._previous, None
         if before is not None:
             before.close()
 
-    def form(self, epoch: Epoch, records: Mapping[str, Record]) -> None:
+    def form(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
         """Form the gradients' group in the background: the first gradient will wait for it."""
-        plane, store, name = self._place(epoch, records)
+        plane, store, name = self._place(quorum, records)
         limit = self._settings.rendezvous_timeout
 
         def work() -> None:
@@ -255,14 +255,14 @@ class Connections:
             raise Aborted(self._aborted)
 
     def is_missed_before(self) -> bool:
-        """Say whether a member asks something in the epoch before, while this one waits for it in the next.
+        """Say whether a member asks something in the quorum before, while this one waits for it in the next.
 
         Then it is let go, too. Any thread.
         """
         before = self._previous
         if before is None or not before.is_missed(1):
             return False
-        before.abort("the others are in the next epoch")
+        before.abort("the others are in the next quorum")
         return True
 
     def abort(self, why: str) -> None:
@@ -274,8 +274,8 @@ class Connections:
         self.data.abort(why)
         while forming is not None and not forming.wait(0.005) and time.monotonic() < until:
             self.data.abort(why)  # the group may not have begun to form when it was aborted
-        for epoch in tuple(self._ahead):
-            self.abort_ahead(epoch, why)
+        for quorum_id in tuple(self._ahead):
+            self.abort_ahead(quorum_id, why)
 
     def close(self) -> None:
         """Give everything back."""

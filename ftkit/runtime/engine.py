@@ -31,12 +31,12 @@ from ftkit.groups.quantized import Codec
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.collectives import Collective
 from ftkit.runtime.connections import Connections, told_by_each
-from ftkit.runtime.epochs import Epochs
 from ftkit.runtime.exit_code import has_run_to_its_end, running_script
 from ftkit.runtime.healing import Healer
 from ftkit.runtime.hooks import Hook, Hooks
 from ftkit.runtime.mailbox import Mailbox
 from ftkit.runtime.peers import Peers
+from ftkit.runtime.quorums import Quorums
 from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state import StateRegistry
 from ftkit.runtime.step import TrainingStep
@@ -97,10 +97,10 @@ class Engine:
         install_sigterm(notify, self.opened)
 
     @property
-    def epoch(self) -> int:
-        """The id of the running step's epoch, 0 before the first."""
-        epoch = self.step.epochs.epoch
-        return 0 if epoch is None else epoch.id
+    def quorum_id(self) -> int:
+        """The id of the running step's quorum, 0 before the first."""
+        quorum = self.step.quorums.quorum
+        return 0 if quorum is None else quorum.id
 
     def _open(
         self,
@@ -122,7 +122,7 @@ class Engine:
         self.connections = Connections(settings, pg or self.default_group(), lambda: self.state.boxes)
         opened.callback(self.connections.close)
         self._healer = Healer(transport, self.state, self.connections, settings)
-        epochs = Epochs(
+        quorums = Quorums(
             settings,
             keeper=self.bootstrap.keeper,
             mailbox=self.mailbox,
@@ -130,8 +130,8 @@ class Engine:
             healer=self._healer,
             timeline=self.timeline,
         )
-        opened.callback(epochs.progress.close)
-        self.step = TrainingStep(epochs)
+        opened.callback(quorums.progress.close)
+        self.step = TrainingStep(quorums)
         self.passes = self.step.passes
         """What is known of the running step's backward passes."""
         opened.callback(Watchdog(self.step).close)
@@ -190,7 +190,7 @@ class Engine:
             self._healer.check_transport()
             self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
             welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
-            self.step.epochs.progress.open(welcome.progress_file, self.settings.group_rank)
+            self.step.quorums.progress.open(welcome.progress_file, self.settings.group_rank)
             self.connections.connect_group(self.bootstrap.group_store)
             self.joined = True
         if self.step.committing:
@@ -306,7 +306,7 @@ class Engine:
             self._num_stale = 0 if self.committed else self._num_stale - 1
         else:
             self._num_stale = len(self.passes.turns.optimizers) - 1
-        # Now: the next epoch may begin with a group that has yet to heal.
+        # Now: the next quorum may begin with a group that has yet to heal.
         self.saves = self.committed and self.participating_rank() == 0
         if self.committed:
             return True
@@ -335,15 +335,15 @@ class Engine:
         step = self.step
         if not (step.rank.error or step.collectives.failed):
             return None
-        return step.epochs.error or GroupError("the step is lost")
+        return step.quorums.error or GroupError("the step is lost")
 
     def current_step(self) -> int:
         """Return the number of committed steps, or of merged rounds in local training."""
         return self.step.current_step if self.peers is None else self._merged
 
-    def need_epoch(self) -> None:
+    def need_quorum(self) -> None:
         """Raise an error if the job has not been joined yet."""
-        if self.step.epochs.epoch is None:
+        if self.step.quorums.quorum is None:
             how = "call manager.join()" if self.peers is None else "enter the context of LocalSGD or DiLoCo"
             raise FtkitError(f"who takes part is not known before the job is joined: {how} first")
 
@@ -374,7 +374,7 @@ class Engine:
 
     def participating_rank(self) -> int:
         """Return this replica group's rank in the running step."""
-        self.need_epoch()
+        self.need_quorum()
         plan = self.step.rank.plan
         return 0 if plan is None else plan.replica_rank
 
@@ -383,7 +383,7 @@ class Engine:
 
         What it has is old then, until the next `zero_grad` brings the state of the others.
         """
-        if self.epoch:
+        if self.quorum_id:
             self.mailbox.catch_up()
         return self.step.rank.left_out
 
@@ -429,8 +429,8 @@ class Engine:
         assert isinstance(state, Mapping), "as saved"
         self.step.batches_committed = int(state["batches_committed"])
 
-    def on_epoch(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` when the first step of an epoch has begun: on all members alike."""
+    def on_quorum(self, fn: Hook) -> None:
+        """Call `fn()` or `fn(step)` when the first step of a quorum has begun: on all members alike."""
         self._begins.add(fn)
 
     def on_give_up(self, fn: Hook) -> None:

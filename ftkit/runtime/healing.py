@@ -1,4 +1,4 @@
-"""Bring the members that are behind to the state of the epoch, at a step boundary.
+"""Bring the members that are behind to the state of the quorum, at a step boundary.
 
 Sources serve their live tensors while they wait here; a member that heals receives in place, and serves what
 it has to the others that heal, from tensors that stay as they are until all have met. `ftkit.core.heal_plan`
@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 
 class Healer:
-    """One rank's part in the healing of an epoch."""
+    """One rank's part in the healing of a quorum."""
 
     def __init__(
         self,
@@ -64,10 +64,10 @@ class Healer:
         self.settle: Callable[[Version], bool] = lambda version: False
         """Reach a version without receiving it, if all that it takes is here; say whether that was so."""
         self._over = 0
-        """The newest epoch that is known to be over."""
+        """The newest quorum that is known to be over."""
         self._lends = threading.Lock()
         self._lends_in = 0
-        """The epoch in which others wait for what `lend` copies; 0: none."""
+        """The quorum in which others wait for what `lend` copies; 0: none."""
 
     def check_transport(self) -> None:
         """Refuse to send the live state over the gradients' process group where that is NCCL's."""
@@ -82,7 +82,7 @@ class Healer:
         """Whether the gradients' group forms during a heal: the state travels over it, or it takes NCCL long.
 
         gloo's would take processors from the heal, for which all wait; later it forms while they compute.
-        That is for planned epochs: in the others it has begun to form before anybody knows of a heal.
+        That is for planned quorums: in the others it has begun to form before anybody knows of a heal.
         """
         return (
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
@@ -106,7 +106,7 @@ class Healer:
         return self._connections.votes.highest(rank.holding(digest), timeout_s=self._timeout_s)
 
     def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
-        """Serve, or receive; return what was received when all members of the epoch hold its state.
+        """Serve, or receive; return what was received when all members of the quorum hold its state.
 
         Raises:
             HealError: the state could not be received; this member is broken until it heals again (I5).
@@ -135,14 +135,14 @@ class Healer:
             raise HealError(f"could not {what} version {plan.version}: {text}") from failure
         if failures:
             self._others_failed = True
-            raise GroupError("a member of the epoch could not heal")
+            raise GroupError("a member of the quorum could not heal")
         return healed
 
     def exchange(
         self, plan: Plan, records: Mapping[str, Record], rank: Rank
     ) -> tuple[Progress | None, Exception | None]:
         """Begin to serve, or receive; return what was received, and why that failed if it has."""
-        name = f"{plan.epoch}.{plan.version}"
+        name = f"{plan.quorum_id}.{plan.version}"
         received: tuple[object, Progress] | None = None
         failure: Exception | None = None
         try:
@@ -152,8 +152,8 @@ class Healer:
             state = self._state.save()  # before all that may fail on one rank of the group only (H5)
             if plan.version.step == 0:
                 flatten(state)  # so that all find out what cannot be sent, and not only who sends
-            self._begin(plan.epoch, name)
-            self._use_group(plan.epoch)
+            self._begin(plan.quorum_id, name)
+            self._use_group(plan.quorum_id)
             if plan.heals:
                 received = self._receive(name, state, plan, records, rank)
             else:
@@ -181,28 +181,28 @@ class Healer:
         peers = (SourceError, TransportAborted, TransportTimeout, GroupError)
         return isinstance(error, HealError) and cause is not None and not isinstance(cause, peers)
 
-    def _begin(self, epoch: int, name: str) -> None:
+    def _begin(self, quorum_id: int, name: str) -> None:
         """Let `abort` know what is about to be moved; raises TransportAborted if it was called before."""
         with self._lock:
             self._name = name
-            if self._over >= epoch:
-                raise TransportAborted(f"epoch {epoch} is over")
+            if self._over >= quorum_id:
+                raise TransportAborted(f"quorum {quorum_id} is over")
 
     def end(self) -> None:
         """Serve no longer."""
         with self._lock:
             self._name = ""
         if isinstance(self._transport, HTTPTransport):
-            self._transport.withdraw(keep=False)  # all have healed, or will do so in another epoch
+            self._transport.withdraw(keep=False)  # all have healed, or will do so in another quorum
         else:
             self._transport.withdraw()
         if isinstance(self._transport, DistributedTransport):
             self._transport.configure(None)
 
-    def abort(self, epoch: int) -> None:
-        """End the fetch of an epoch that is over, in flight or about to begin; any thread."""
+    def abort(self, quorum_id: int) -> None:
+        """End the fetch of a quorum that is over, in flight or about to begin; any thread."""
         with self._lock:
-            self._over = max(self._over, epoch)
+            self._over = max(self._over, quorum_id)
             name = self._name
         if name:
             self._transport.abort(name)
@@ -210,9 +210,9 @@ class Healer:
     # -- what a script keeps beside that state, in local training ----------------------------------------
 
     @contextmanager
-    def lending(self, epoch: int) -> Iterator[None]:
+    def lending(self, quorum_id: int) -> Iterator[None]:
         """Let `lend` serve a copy, for as long as the body takes."""
-        self._lends_in = epoch
+        self._lends_in = quorum_id
         try:
             yield
         finally:
@@ -220,23 +220,23 @@ class Healer:
                 self._lends_in = 0
                 self._transport.withdraw()
 
-    def lend(self, epoch: int, save: Save) -> None:
+    def lend(self, quorum_id: int, save: Save) -> None:
         """Copy what `save` returns for those who `borrow` it, on the training thread; an error is theirs."""
         assert isinstance(self._transport, HTTPTransport), "else nobody lends"
         with self._lends:
-            if self._lends_in != epoch:  # they do not wait any more
+            if self._lends_in != quorum_id:  # they do not wait any more
                 return
             try:
-                self._transport.publish(f"{epoch}.inner", {"state": save()}, snapshot=True)
+                self._transport.publish(f"{quorum_id}.inner", {"state": save()}, snapshot=True)
             except Exception as error:
                 logger.warning("a newcomer begins without what `state_dict` returns here: %r", error)
                 with suppress(TransportError):  # this process may be about to end
-                    self._transport.publish(f"{epoch}.inner", {}, snapshot=True)
+                    self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
 
-    def borrow(self, epoch: int, source: Record, *, limit_s: float) -> dict[str, object]:
-        """Return what a member `lend`s in this epoch, under "state"; nothing if that has failed there."""
-        name = f"{epoch}.inner"
-        self._begin(epoch, name)
+    def borrow(self, quorum_id: int, source: Record, *, limit_s: float) -> dict[str, object]:
+        """Return what a member `lend`s in this quorum, under "state"; nothing if that has failed there."""
+        name = f"{quorum_id}.inner"
+        self._begin(quorum_id, name)
         try:
             address = source.transports[self._group_rank]
             found = self._transport.fetch([address], name, None, deadline_s=limit_s)
@@ -250,8 +250,8 @@ class Healer:
         """Whether the transport can serve a copy."""
         return isinstance(self._transport, HTTPTransport)
 
-    def _use_group(self, epoch: int) -> None:
-        """Let the bytes travel over the epoch's process group, if the transport can do that.
+    def _use_group(self, quorum_id: int) -> None:
+        """Let the bytes travel over the quorum's process group, if the transport can do that.
 
         They are not verified there: votes compare what is healed. In local training none does, and a script
         may change what is sent.
@@ -261,12 +261,12 @@ class Healer:
         try:
             data = self._connections.formed()
             rank, size = data.rank, data.size
-        except GroupError as error:  # another epoch will follow, and need not heal again
+        except GroupError as error:  # another quorum will follow, and need not heal again
             logger.warning("the live state travels over HTTP alone: %s", first_line(error))
             return
         group = Group(
             data,
-            f"epoch {epoch}",
+            f"quorum {quorum_id}",
             rank=rank,
             size=size,
             abort=lambda: data.abort("a heal over it was given up"),

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from ftkit import errors
 from ftkit.core import events as ev
-from ftkit.core.model import newest_epochs
+from ftkit.core.model import newest_quorums
 from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
 
@@ -34,7 +34,7 @@ class Mailbox:
         self._changed = threading.Condition()
         self.offer: ev.Offer | None = None
         self.offered = 0
-        """The newest epoch that was offered to this rank, taken or not."""
+        """The newest quorum that was offered to this rank, taken or not."""
         self.welcome: msg.Welcome | None = None
         self.fatal: BaseException | None = None
         """Why this rank is to end."""
@@ -43,7 +43,7 @@ class Mailbox:
         self.waiting = "the keeper has yet to join the job"
         self.leave: str | None = None
         self._suspects: dict[int, tuple[tuple[str, ...], float]] = {}
-        """Of the newest epochs, whose keys have vanished, and since when."""
+        """Of the newest quorums, whose keys have vanished, and since when."""
         self.gone = False
         self._last_word = time.monotonic()
         """When etcd was heard last, by this or any earlier keeper."""
@@ -56,10 +56,10 @@ class Mailbox:
         """Take one message from the keeper."""
         with self._changed:
             if isinstance(message, ev.Offer):
-                self.offer, self.offered = message, max(self.offered, message.epoch.id)
+                self.offer, self.offered = message, max(self.offered, message.quorum.id)
             elif isinstance(message, ev.Suspects):
                 found = (message.names, time.monotonic())
-                self._suspects = newest_epochs({**self._suspects, message.epoch: found})
+                self._suspects = newest_quorums({**self._suspects, message.quorum_id: found})
             elif isinstance(message, ev.Waiting):
                 self.waiting = message.reason
             elif isinstance(message, ev.Leave):
@@ -130,12 +130,12 @@ class Mailbox:
         """Seconds since etcd was last heard, by this or any earlier keeper."""
         return time.monotonic() - self._last_word
 
-    def suspects(self, epoch: int) -> tuple[tuple[str, ...], float]:
-        """Name the members of an epoch whose keys have vanished without proof, and say since when."""
-        return self._suspects.get(epoch, ((), 0.0))
+    def suspects(self, quorum_id: int) -> tuple[tuple[str, ...], float]:
+        """Name the members of a quorum whose keys have vanished without proof, and say since when."""
+        return self._suspects.get(quorum_id, ((), 0.0))
 
     def take_offer(self) -> tuple[ev.Offer | None, int]:
-        """Take the offer that is there, if one is; return the newest epoch ever offered, too."""
+        """Take the offer that is there, if one is; return the newest quorum ever offered, too."""
         with self._changed:
             offer, self.offer = self.offer, None
             return offer, self.offered

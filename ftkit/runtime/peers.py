@@ -37,7 +37,7 @@ class Peers:
 
     def __init__(self, step: TrainingStep, state: StateRegistry, join_job: Callable[[], None]) -> None:
         """`join_job` makes this group a member of the job, once."""
-        epochs, settings = step.epochs, step.epochs.settings
+        quorums, settings = step.quorums, step.quorums.settings
         self._inner = state.take("user")
         """What the script keeps beside the global parameters, such as the state of its inner optimizer."""
         state.beside_training = True
@@ -47,23 +47,23 @@ class Peers:
         """Applies the last round, which others have committed; says no if that is not at hand."""
         self._step = step
         self._rank = step.rank
-        self._mailbox = epochs.mailbox
-        self._connections = epochs.connections
+        self._mailbox = quorums.mailbox
+        self._connections = quorums.connections
         self._join_job = join_job
         self._quorum_timeout_s = settings.quorum_timeout
         self._attempted = BROKEN
         """The version to which the last attempt at a round leads."""
         self._awaits = self._stopped = False
         # What is passed on as it is.
-        self.members, self.note_inner_step = epochs.members, epochs.progress.inner_step
+        self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
         self.vote, self.finish, self.told = step.vote, step.finish, step.told
-        self.wait, self.wake = epochs.mailbox.wait, epochs.mailbox.wake
+        self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
         step.by_rounds = True
 
     # -- between rounds ------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Be in an epoch, and healed; no step begins. Raises like `Manager.start_step`."""
+        """Be in a quorum, and healed; no step begins. Raises like `Manager.start_step`."""
         self._join_job()
         self._step.join()
         if not self._step.stays_until:  # from now on it has something to hand over before it leaves
@@ -73,7 +73,7 @@ class Peers:
         """As `agree`, once all are healed, and begin to train."""
         greatest = self.in_group(self.agree(values))
         self._rank.rest()
-        self._step.epochs.settled()
+        self._step.quorums.settled()
         return greatest
 
     def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:
@@ -82,57 +82,57 @@ class Peers:
         Both scripts are called on their training threads, which are `ask`ed for that, and train on otherwise.
         What goes wrong with it costs a warning.
         """
-        epochs, inner = self._step.epochs, self._inner
-        epoch, names, healer = epochs.epoch, self.members(), epochs.healer
-        assert epoch is not None, "it has been joined"
+        quorums, inner = self._step.quorums, self._inner
+        quorum, names, healer = quorums.quorum, self.members(), quorums.healer
+        assert quorum is not None, "it has been joined"
         shares = inner is not None and healer.can_lend
         place = (len(names) - names.index(self.name)) if shares and old else 0
         asked, first = self.agree([shares and new, place])
         if not (asked and first):
             return
-        with healer.lending(epoch.id):
+        with healer.lending(quorum.id):
             if inner is not None and first == place:
-                ask(lambda: healer.lend(epoch.id, inner[1]))
+                ask(lambda: healer.lend(quorum.id, inner[1]))
             elif inner is not None and new:
-                state = self._borrow(epoch.id, names[len(names) - first])
+                state = self._borrow(quorum.id, names[len(names) - first])
                 ask(lambda: _hand_over(inner[0], state))
             self.agree([0], wait_long=True)  # until then no round begins: nobody waits for who is new
 
-    def _borrow(self, epoch: int, name: str) -> dict[str, object]:
+    def _borrow(self, quorum_id: int, name: str) -> dict[str, object]:
         """Receive what another member lends; nothing if that fails."""
-        epochs, self._awaits = self._step.epochs, True
+        quorums, self._awaits = self._step.quorums, True
         try:
-            source = epochs.offers[epoch].records[name]
-            return epochs.healer.borrow(epoch, source, limit_s=epochs.settings.timeout)
+            source = quorums.offers[quorum_id].records[name]
+            return quorums.healer.borrow(quorum_id, source, limit_s=quorums.settings.timeout)
         except TransportError as error:
-            if not self._rank.error:  # else the next epoch brings it
+            if not self._rank.error:  # else the next quorum brings it
                 logger.warning("beginning without what the script of %s keeps: %s", name, first_line(error))
             return {}
         finally:
             self._awaits = False
 
     def rest(self, until: Callable[[], bool]) -> None:
-        """Wait until `until()` holds, or the epoch is over."""
+        """Wait until `until()` holds, or the quorum is over."""
         self.wait(lambda: until() or self.is_over())
 
     def is_over(self) -> bool:
-        """Say whether the epoch is over, or another one has been entered."""
+        """Say whether the quorum is over, or another one has been entered."""
         return (
             self._rank.phase is not Phase.READY or bool(self._rank.error) or self._mailbox.fatal is not None
         )
 
     def can_move_on(self) -> bool:
-        """Say whether the next epoch has formed, so that a vote can enter it."""
-        return self._step.epochs.enterable() is not None
+        """Say whether the next quorum has formed, so that a vote can enter it."""
+        return self._step.quorums.enterable() is not None
 
     def must_leave(self) -> bool:
-        """Say whether this member leaves though no epoch has formed without it: too few would remain."""
+        """Say whether this member leaves though no quorum has formed without it: too few would remain."""
         return self._rank.leaves_now(time.monotonic())
 
-    def end_epoch(self, why: str) -> None:
-        """Make the running epoch the last one, at no cost: nothing has failed."""
-        if self._step.epochs.fail(Aborted(why)) and self.num_ranks > 1:
-            self._step.epochs.cut()  # the other ranks of the group must hear of it
+    def end_quorum(self, why: str) -> None:
+        """Make the running quorum the last one, at no cost: nothing has failed."""
+        if self._step.quorums.fail(Aborted(why)) and self.num_ranks > 1:
+            self._step.quorums.cut()  # the other ranks of the group must hear of it
 
     # -- the other ranks of this group ---------------------------------------------------------------
 
@@ -148,7 +148,7 @@ class Peers:
             return self._connections.agree(list(values), timeout_s=_HOURS_S if comes_late else None)
         except GroupError as error:
             if not self._stopped:
-                self._step.epochs.end_with_group(error)
+                self._step.quorums.end_with_group(error)
             raise
 
     # -- leaving -------------------------------------------------------------------------------------
@@ -164,15 +164,15 @@ class Peers:
 
     def stop(self, *, finished: bool) -> None:
         """End whatever waits for others: nothing is left to do here. Any thread."""
-        epochs, why = self._step.epochs, "training has ended"
+        quorums, why = self._step.quorums, "training has ended"
         if not finished and self._connections.group_votes is not None:
             self._stopped = True
             self._connections.group_votes.abort(why)  # the other ranks may not even have noticed
         if self._step.started or self._awaits:
             self._step.abort(0, f"{why} at {self.name}")
-        elif self.is_over():  # it looks for another epoch
-            epochs.finished = finished
-            epochs.leave(why, asked=self.is_leaving())
+        elif self.is_over():  # it looks for another quorum
+            quorums.finished = finished
+            quorums.leave(why, asked=self.is_leaving())
         self.wake()
 
     def let_go_on(self) -> None:
@@ -182,10 +182,10 @@ class Peers:
     # -- a round -------------------------------------------------------------------------------------
 
     def start_round(self) -> None:
-        """Start a round in the epoch that was joined."""
-        epoch = self._step.epochs.epoch
-        assert epoch is not None, "it has been joined"
-        self._attempted = Version(epoch.id, self._rank.version.step + 1)
+        """Start a round in the quorum that was joined."""
+        quorum = self._step.quorums.quorum
+        assert quorum is not None, "it has been joined"
+        self._attempted = Version(quorum.id, self._rank.version.step + 1)
         self._step.start()
 
     @property
@@ -199,7 +199,7 @@ class Peers:
         Each rank hears those of its own place in the other groups; when one fails, its whole group does.
 
         Raises:
-            GroupError: the epoch is over.
+            GroupError: the quorum is over.
         """
         failure: GroupError | None = None
         greatest: list[int] = []

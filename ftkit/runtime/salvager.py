@@ -1,7 +1,7 @@
-"""Save a step whose peer has died: form the next epoch meanwhile, and average again among the survivors.
+"""Save a step whose peer has died: form the next quorum meanwhile, and average again among the survivors.
 
 The training thread goes on computing. It works only while no averaged gradient has been handed out, and only
-if all ranks of all survivors can; otherwise the step is repeated, in the epoch that stands by then.
+if all ranks of all survivors can; otherwise the step is repeated, in the quorum that stands by then.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ftkit.core.rank import Phase
 from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.collectives import Collectives
 from ftkit.runtime.connections import first_line
-from ftkit.runtime.epochs import Epochs
+from ftkit.runtime.quorums import Quorums
 
 logger = logging.getLogger(__name__)
 
@@ -23,18 +23,18 @@ logger = logging.getLogger(__name__)
 class Salvager:
     """The thread that drives a rank while its training thread is in the middle of a step."""
 
-    def __init__(self, epochs: Epochs, collectives: Collectives, may_salvage: Callable[[], bool]) -> None:
+    def __init__(self, quorums: Quorums, collectives: Collectives, may_salvage: Callable[[], bool]) -> None:
         """`may_salvage` says whether the step that is under way can be averaged again."""
-        self._epochs = epochs
+        self._quorums = quorums
         self._collectives = collectives
         self._may_salvage = may_salvage
         self._news: Queue[bool] = Queue()
-        """An entry for each time that the running epoch was over in the middle of a step; False: no more."""
+        """An entry for each time that the running quorum was over in the middle of a step; False: no more."""
         self._thread = threading.Thread(target=self._run, name="ftkit-salvager", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:
-        """The running epoch is over in the middle of a step. Any thread."""
+        """The running quorum is over in the middle of a step. Any thread."""
         self._news.put(True)
 
     @property
@@ -60,7 +60,7 @@ class Salvager:
             except (Exception, SystemExit) as error:  # the training thread waits for this, and hears it next
                 if not isinstance(error, (FtkitError, SystemExit)):
                     logger.exception("could not save the step")
-                self._epochs.fail(GroupError(first_line(error)))
+                self._quorums.fail(GroupError(first_line(error)))
                 self._collectives.fail()
             finally:
                 self._news.task_done()
@@ -69,21 +69,21 @@ class Salvager:
 
     def _save(self) -> None:
         """One attempt, or several when members keep dying."""
-        epochs, collectives, rank = self._epochs, self._collectives, self._epochs.rank
-        with epochs.driving:
+        quorums, collectives, rank = self._quorums, self._collectives, self._quorums.rank
+        with quorums.driving:
             while rank.error or rank.resumes:
                 collectives.pause()
                 if not rank.resumes:  # else all ranks of the group have agreed on it
-                    epochs.cut()
+                    quorums.cut()
                     if collectives.opened or collectives.failed:
                         break
-                    epochs.agree(can_salvage=self._may_salvage())
+                    quorums.agree(can_salvage=self._may_salvage())
                 if not rank.resumes:
                     break
-                epochs.advance(can_resume=collectives.can_salvage)
+                quorums.advance(can_resume=collectives.can_salvage)
                 if rank.phase is not Phase.COMPUTING:
                     break
-                epochs.record("salvaged")
+                quorums.record("salvaged")
                 collectives.resume()
             else:
                 return

@@ -1,7 +1,7 @@
 """The step of one rank: reduce, vote, commit or repeat, on the training thread.
 
-All decisions are the core's (`Rank`). `Epochs` sees to it that a step can begin; `Salvager` changes the
-members while this one computes. Other threads only say that the epoch is over.
+All decisions are the core's (`Rank`). `Quorums` sees to it that a step can begin; `Salvager` changes the
+members while this one computes. Other threads only say that the quorum is over.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.collectives import Collective, Collectives
 from ftkit.runtime.connections import first_line
-from ftkit.runtime.epochs import LAST_WORD_S, Epochs
 from ftkit.runtime.passes import Passes
+from ftkit.runtime.quorums import LAST_WORD_S, Quorums
 from ftkit.runtime.salvager import Salvager
 
 logger = logging.getLogger(__name__)
@@ -35,18 +35,18 @@ T = TypeVar("T")
 class TrainingStep:
     """The training thread's side of the protocol; see the module's docstring."""
 
-    def __init__(self, epochs: Epochs) -> None:
-        self.epochs = epochs
-        self.rank = epochs.rank
-        self._mailbox = epochs.mailbox
-        self._connections = epochs.connections
-        self._progress = epochs.progress
+    def __init__(self, quorums: Quorums) -> None:
+        self.quorums = quorums
+        self.rank = quorums.rank
+        self._mailbox = quorums.mailbox
+        self._connections = quorums.connections
+        self._progress = quorums.progress
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
         self.begun_by: tuple[str, ...] = ()
         """The members that began the running step, or the last one."""
         self._begun_in = 0
-        """The epoch in which that was."""
+        """The quorum in which that was."""
         self.cuts_differ = False
         """Whether the groups that began the running step divide the model in different ways."""
         self.passes = Passes()
@@ -70,9 +70,9 @@ class TrainingStep:
         self._weight: float | None = None
         """What this member's part in the averages is multiplied by, if the members weigh differently."""
         self.collectives = Collectives(self._launch, self.fail, self._gate)
-        self._salvager = Salvager(epochs, self.collectives, self._may_salvage)
+        self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self._mailbox.on_abort = lambda message: self.abort(
-            message.epoch, message.why, left_out=message.left_out
+            message.quorum_id, message.why, left_out=message.left_out
         )
         self._mailbox.on_leave = self.leave
 
@@ -83,22 +83,22 @@ class TrainingStep:
 
     # -- what other threads may call ---------------------------------------------------------------
 
-    def fail(self, error: Exception, *, epoch: int = 0) -> None:
-        """The running epoch (`epoch`, or 0 for whichever) does not work any more: a collective has failed."""
-        self.epochs.fail(error, epoch=epoch)
+    def fail(self, error: Exception, *, quorum_id: int = 0) -> None:
+        """Report that a collective has failed in the quorum `quorum_id` (0: the running one)."""
+        self.quorums.fail(error, quorum_id=quorum_id)
         if self._computing:
             self._salvager.wake()
 
-    def abort(self, epoch: int, why: str, *, left_out: bool = False) -> None:
-        """An epoch (0: the running one) is over: end the work in flight.
+    def abort(self, quorum_id: int, why: str, *, left_out: bool = False) -> None:
+        """A quorum (0: the running one) is over: end the work in flight.
 
         `left_out`: the others have gone on without this member.
         """
-        news = self.epochs.fail(Aborted(why), epoch=epoch, left_out=left_out)
+        news = self.quorums.fail(Aborted(why), quorum_id=quorum_id, left_out=left_out)
         # Or it is over by an error that this member has reported, and its work still in flight.
         reported = bool(self.rank.error) and self.rank.error_is_own and self._computing
         if news or (reported and not self.collectives.failed):
-            self.epochs.cut()
+            self.quorums.cut()
             if self._computing:
                 self._salvager.wake()
             self._mailbox.wake()
@@ -115,18 +115,18 @@ class TrainingStep:
         if self._connections.group_votes is None:
             return True
         collectives, rank = self.collectives, self.rank
-        with self.epochs.driving:
+        with self.quorums.driving:
             if not current() or rank.phase is not Phase.COMPUTING or rank.resumes or collectives.failed:
                 return False
             if collectives.opened:  # by an earlier backward pass of this step
                 return True
             try:
-                collectives.opened = not self.epochs.agree(can_salvage=self._may_salvage())
+                collectives.opened = not self.quorums.agree(can_salvage=self._may_salvage())
             except (FtkitError, SystemExit) as error:  # not into autograd: the next step raises it
-                self.epochs.fail(GroupError(first_line(error)))
+                self.quorums.fail(GroupError(first_line(error)))
             if not collectives.opened and not rank.resumes:
                 collectives.fail()
-        if rank.resumes:  # the epoch is over for another rank, and all save the step
+        if rank.resumes:  # the quorum is over for another rank, and all save the step
             self._salvager.wake()
         return collectives.opened
 
@@ -136,20 +136,20 @@ class TrainingStep:
             self.signalled = self.signalled or why
             self._mailbox.wake()
         else:
-            self.epochs.leave(why)
+            self.quorums.leave(why)
 
     def report_error(self, error: Exception, *, at_once: bool = False) -> None:
         """This member itself cannot commit the step; the others hear of it `at_once`, or by its vote."""
         self._salvager.wait_idle()
-        if self.started and self.collectives.failed:  # it is lost, and this epoch the next one
+        if self.started and self.collectives.failed:  # it is lost, and this quorum the next one
             return
-        if self.epochs.fail(error, own=True) and at_once and self._computing:
+        if self.quorums.fail(error, own=True) and at_once and self._computing:
             self._salvager.wake()
 
     def waits(self) -> list[float]:
         """Say, of each thing that waits for peers, when it last made progress (monotonic clock)."""
         since = [
-            self.epochs.blocked_since,
+            self.quorums.blocked_since,
             self._connections.votes.waiting_since(),
             time.monotonic() if self._salvager.busy else None,
         ]
@@ -159,19 +159,19 @@ class TrainingStep:
     # -- the step ----------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Be in an epoch, and healed, without beginning a step; costs nothing when nothing has changed."""
+        """Be in a quorum, and healed, without beginning a step; costs nothing when nothing has changed."""
         if self.started:
             return
         if self.committing:
             self.finish()
         self._salvager.wait_idle()
         if self.rank.lacks_members:
-            self.epochs.fail(GroupError("fewer than min_replicas replica groups are left"))
+            self.quorums.fail(GroupError("fewer than min_replicas replica groups are left"))
         self._advance()
 
     def _advance(self) -> None:
         try:
-            self.epochs.advance()
+            self.quorums.advance()
             self._mailbox.check()
         except BaseException:
             self._tell()
@@ -187,14 +187,14 @@ class TrainingStep:
         self._mailbox.untold_since = None
 
     def start(self) -> bool:
-        """Start a step in the epoch that was joined, unless one has begun; say whether it is its first."""
+        """Start a step in the quorum that was joined, unless one has begun; say whether it is its first."""
         if self.started:
             self.collectives.end_backward()
             return False
         self.collectives.begin()
-        assert self.epochs.epoch is not None, "it has been joined"
+        assert self.quorums.quorum is not None, "it has been joined"
         self.passes.begin()
-        self.begun_by = self.epochs.members()
+        self.begun_by = self.quorums.members()
         self.cuts_differ = self._connections.shares is not None
         self._bound, self._weight = False, None
         self._num_questions, self._is_behind = 0, False
@@ -204,7 +204,7 @@ class TrainingStep:
         if self.rank.loop.astray:
             self.collectives.fail()
             return False
-        before, self._begun_in = self._begun_in, self.epochs.epoch.id
+        before, self._begun_in = self._begun_in, self.quorums.quorum.id
         self._computing = True
         self._progress.mark(StepPhase.COMPUTE)
         if self.rank.error:  # in this very moment
@@ -213,7 +213,7 @@ class TrainingStep:
 
     def num_replicas(self) -> int:
         """Return how many replica groups take part in the running step."""
-        return 0 if self.epochs.epoch is None else len(self.epochs.epoch.seats)
+        return 0 if self.quorums.quorum is None else len(self.quorums.quorum.seats)
 
     def num_contributors(self) -> int:
         """Return by how much to divide what is averaged; 1 when the replicas have weights in this step."""
@@ -251,7 +251,7 @@ class TrainingStep:
         try:
             answer = question(self._connections.votes)
         except GroupError as error:
-            self.fail(error, epoch=0 if self.epochs.epoch is None else self.epochs.epoch.id)
+            self.fail(error, quorum_id=0 if self.quorums.quorum is None else self.quorums.quorum.id)
             return None
         self._bound = before or binds
         return answer
@@ -285,7 +285,7 @@ class TrainingStep:
             return ask()
         except GroupError as error:
             try:
-                self.epochs.end_with_group(error)
+                self.quorums.end_with_group(error)
             finally:
                 self._tell()
             raise  # which that always does
@@ -311,7 +311,7 @@ class TrainingStep:
         tag = float(crc32("\n".join(names).encode()))
         # Who has seen no samples may well have no number for them.
         values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
-        limit = None if self.started else self.epochs.settings.heal_timeout
+        limit = None if self.started else self.quorums.settings.heal_timeout
         is_between_steps = by_all_ranks and not (self.started or self.committing)
         ask = self._ask_those_left if is_between_steps else self.ask
         totals = ask(lambda votes: votes.totals(values, timeout_s=limit))
@@ -330,7 +330,7 @@ class TrainingStep:
     # -- the vote ----------------------------------------------------------------------------------
 
     def vote(self) -> bool:
-        """End the step; True when every member of the epoch commits it. The update is then due."""
+        """End the step; True when every member of the quorum commits it. The update is then due."""
         self._progress.mark(StepPhase.VOTING)
         self._end_reductions()
         self.started = False
@@ -340,7 +340,7 @@ class TrainingStep:
             committed = self.rank.conclude(self._agree(self.rank.count(self._cast())))
         if not committed:
             why = self.rank.error or self.rank.failed
-            self.epochs.record("failed_step", why=why)
+            self.quorums.record("failed_step", why=why)
         return committed
 
     def _end_reductions(self) -> None:
@@ -360,22 +360,22 @@ class TrainingStep:
         """Vote with the peers; None when there was no vote, or it failed."""
         rank = self.rank
         if rank.error or self.collectives.failed:
-            self.epochs.cut()  # the others may be stuck in a collective
+            self.quorums.cut()  # the others may be stuck in a collective
             return None
-        fence = self.epochs.fence()
+        fence = self.quorums.fence()
         try:
-            digest = self.epochs.digest() if rank.compares(finite=self.collectives.finite) else 0
-            ready, taken = self.epochs.enterable(), self.passes.taken
+            digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
+            ready, taken = self.quorums.enterable(), self.passes.taken
             ballot = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=taken)
             self._connections.votes.reduced = self.collectives.num_begun
             reduced = self._connections.votes.highest(ballot)
         except GroupError as error:
-            self.epochs.fail(error)
-            self.epochs.cut()
+            self.quorums.fail(error)
+            self.quorums.cut()
             return None
-        fence = fence or self.epochs.fence()  # I3: it may have been replaced while it waited for the answer
+        fence = fence or self.quorums.fence()  # I3: it may have been replaced while it waited for the answer
         if fence is not None:
-            self.epochs.fail(FtkitError(fence))
+            self.quorums.fail(FtkitError(fence))
             return None
         return reduced
 
@@ -388,8 +388,8 @@ class TrainingStep:
             return
         self.count_batches()
         self.rank.applied()
-        if self.epochs.settled():
-            self.epochs.record("commit")
+        if self.quorums.settled():
+            self.quorums.record("commit")
         self._progress.committed(self.rank.version)
 
     def count_batches(self) -> None:
@@ -409,13 +409,13 @@ class TrainingStep:
         self._salvager.close()
 
     def close(self, *, finished: bool) -> None:
-        """End the last epoch: see that the others have read the last vote, then say goodbye."""
+        """End the last quorum: see that the others have read the last vote, then say goodbye."""
         if self.committing:
             self.finish()
         self.stop()
-        if not self.started and self.rank.epoch is not None and not self.rank.error:
+        if not self.started and self.rank.quorum is not None and not self.rank.error:
             # Had a step begun, the others would wait for our gradients, and not answer.
             with suppress(GroupError):
                 self._connections.votes.reduced = ALL  # who is in a step knows soon that this one leaves
                 self._connections.votes.highest([0], timeout_s=LAST_WORD_S)
-        self.epochs.say_goodbye(finished=finished)
+        self.quorums.say_goodbye(finished=finished)

@@ -1,4 +1,4 @@
-"""Tell what happened and when: one event per epoch, abort, heal and first commit; never per step.
+"""Tell what happened and when: one event per quorum, abort, heal and first commit; never per step.
 
 Subscribers get each event on the thread on which it happened and must be quick.
 """
@@ -17,10 +17,10 @@ logger = logging.getLogger(__name__)
 class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     """One moment in a trainer's life.
 
-    `kind`: `closing` (the epoch that follows the running one is known), `abort` (the running epoch is over),
+    `kind`: `closing` (the next quorum is known), `abort` (the running quorum is over),
     `aborted` (nothing is in flight any more), `want` (a ticket is asked for), `epoch` (a new one names this
     member), `configured`, `drifted` (`members` held another state than most others, `kept`, and heal
-    from them), `healing`, `healed`, `salvaged`, `commit` (the first one of an epoch), `failed_step`, `left`.
+    from them), `healing`, `healed`, `salvaged`, `commit` (the first one of a quorum), `failed_step`, `left`.
     """
 
     kind: str
@@ -37,9 +37,11 @@ class Timeline:
     def __init__(self) -> None:
         self.subscribers: list[Callable[[TimelineEvent], None]] = []
 
-    def record(self, kind: str, epoch: int, step: int, **detail: object) -> None:
+    def record(self, kind: str, quorum_id: int, step: int, **detail: object) -> None:
         """Hand an event to all subscribers; an error of theirs is logged, training goes on."""
-        event = TimelineEvent(kind=kind, epoch=epoch, step=step, monotonic=time.monotonic(), detail=detail)
+        event = TimelineEvent(
+            kind=kind, epoch=quorum_id, step=step, monotonic=time.monotonic(), detail=detail
+        )
         for fn in self.subscribers:
             try:
                 fn(event)

@@ -32,9 +32,9 @@ class Watchdog:
 
     def __init__(self, step: TrainingStep) -> None:
         self._step = step
-        self._mailbox = step.epochs.mailbox
-        self._num_ranks = step.epochs.settings.group_world_size
-        self._suspect_grace = step.epochs.settings.suspect_grace
+        self._mailbox = step.quorums.mailbox
+        self._num_ranks = step.quorums.settings.group_world_size
+        self._suspect_grace = step.quorums.settings.suspect_grace
         self._has_told = False
         """Whether the script's author was told that it does not do the same on all replicas."""
         self._stop = threading.Event()
@@ -49,14 +49,14 @@ class Watchdog:
     def _run(self) -> None:
         while not self._stop.wait(ALERT_S if self._suspects()[0] else CALM_S):
             if self._step.signalled and time.monotonic() >= self._step.stays_until:
-                self._step.epochs.leave(self._step.signalled)
+                self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
             self._let_go_on()
             # Waiting for peers is no hang: the keeper's progress watch must know.
-            self._step.epochs.progress.pending(len(self._step.waits()))
+            self._step.quorums.progress.pending(len(self._step.waits()))
             self._check(self._stalled_suspect)
             self._check(self._has_parted)
-            self._check(self._step.epochs.fence)
+            self._check(self._step.quorums.fence)
 
     def _end_with_group(self) -> None:
         """End this process if a rank of its group is dead, and the training thread waits for that one.
@@ -70,22 +70,22 @@ class Watchdog:
             os._exit(1)
 
     def _let_go_on(self) -> None:
-        """Stand aside when local training has ended here, and the others train on, or the epoch is over.
+        """Stand aside when local training has ended here, and the others train on, or the quorum is over.
 
         While nobody does, as when all have come to the end, this group stays: who is started again now must
         not begin anew.
         """
-        step, epochs = self._step, self._step.epochs
-        if step.has_ended and (step.rank.error or epochs.connections.votes.is_missed(ALL)):
+        step, quorums = self._step, self._step.quorums
+        if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):
             step.has_ended = False
             why = "local training has ended here"
-            logger.info("%s: %s stands aside", why, epochs.settings.replica_id)
-            epochs.leave(why, asked=False)
-            step.abort(0, f"{why}: {epochs.settings.replica_id}")
+            logger.info("%s: %s stands aside", why, quorums.settings.replica_id)
+            quorums.leave(why, asked=False)
+            step.abort(0, f"{why}: {quorums.settings.replica_id}")
 
     def _suspects(self) -> tuple[tuple[str, ...], float]:
-        epoch = self._step.rank.epoch
-        return ((), 0.0) if epoch is None else self._mailbox.suspects(epoch.id)
+        quorum = self._step.rank.quorum
+        return ((), 0.0) if quorum is None else self._mailbox.suspects(quorum.id)
 
     def _check(self, reason: Callable[[], str | None]) -> None:
         why = reason()
@@ -107,7 +107,7 @@ class Watchdog:
 
         So it is when a script takes other steps on one replica than on the others.
         """
-        reductions, connections = self._step.collectives, self._step.epochs.connections
+        reductions, connections = self._step.collectives, self._step.quorums.connections
         votes, since = connections.votes, connections.votes.waiting_since()
         if since is not None and time.monotonic() - since > PARTED_S:
             votes.say_waiting()

@@ -43,7 +43,7 @@ class ScriptedManager:
         self._on_commit: list[Callable[[], None]] = []
         self._on_abort: list[Callable[[], None]] = []
         self._on_give_up: list[Callable[[], None]] = []
-        self._on_epoch: list[Callable[[], None]] = []
+        self._on_quorum: list[Callable[[], None]] = []
 
     def register_state_dict_fn(
         self, name: str, load: Callable[[object], None], save: Callable[[], object]
@@ -74,8 +74,8 @@ class ScriptedManager:
             fn()
         self.abort()
 
-    def on_epoch(self, fn: Callable[[], None]) -> None:
-        self._on_epoch.append(fn)
+    def on_quorum(self, fn: Callable[[], None]) -> None:
+        self._on_quorum.append(fn)
 
     def cuts_differ(self) -> bool:
         """All replicas hold whole models here."""
@@ -89,10 +89,10 @@ class ScriptedManager:
         self.starts += 1
         if not self.in_step:
             self._world.admit(self)
-            self._begun_by, before, self._begun_in = self.members(), self._begun_in, self._world.epoch
+            self._begun_by, before, self._begun_in = self.members(), self._begun_in, self._world.quorum_id
             self.passes.begin()
             self.in_step = True
-            for fn in self._on_epoch if self._begun_in != before else ():
+            for fn in self._on_quorum if self._begun_in != before else ():
                 fn()
         return self.step
 
@@ -142,7 +142,7 @@ class ScriptedManager:
 
     def abort(self) -> None:
         self.weight, self.in_step = None, False
-        self._world.epoch += 1
+        self._world.quorum_id += 1
         for fn in self._on_abort:
             fn()
 
@@ -153,17 +153,17 @@ class ScriptedManager:
 
 
 class World:
-    """The members of the current epoch, in rank order."""
+    """The members of the current quorum, in rank order."""
 
     def __init__(self, num_members: int = 0) -> None:
         self.members: list[ScriptedManager] = []
-        self.epoch = 0
+        self.quorum_id = 0
         self._waiting: set[ScriptedManager] = set()
         self.form([ScriptedManager(self) for _ in range(num_members)])
 
     def form(self, members: list[ScriptedManager]) -> None:
-        """Begin an epoch; each member enters it, healed, in its next `start_step`."""
-        self.epoch += 1
+        """Begin a quorum; each member enters it, healed, in its next `start_step`."""
+        self.quorum_id += 1
         self.members = sorted(members, key=lambda m: m.replica_id)
         self._waiting = set(members)
 

@@ -35,6 +35,7 @@ class Place:
     def __init__(self, rank: int, of: int) -> None:
         self.rank, self.of = rank, of
         self.settings = SimpleNamespace(min_replicas=of)
+        self._engine = self
 
     def start_step(self) -> int:
         return 0

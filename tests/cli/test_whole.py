@@ -53,7 +53,7 @@ def test_a_job_is_launched_watched_hurt_and_drained(
         return told
 
     def members() -> dict[str, int]:
-        """Return the pids of those in the epoch when it trains."""
+        """Return the pids of those in the quorum when it trains."""
         told = status()
         rows = told["members"]
         assert isinstance(rows, list)
@@ -61,7 +61,7 @@ def test_a_job_is_launched_watched_hurt_and_drained(
 
     run.says("[trainer-0] step 3", 90)
     run.says("[trainer-1] step 3", 90)
-    run.says("epoch 1 has formed, training begins: trainer-")
+    run.says("quorum 1 has formed, training begins: trainer-")
     before = members()
     assert set(before) == {"trainer-0", "trainer-1"}
 

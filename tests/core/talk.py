@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from ftkit.core import events as ev
 from ftkit.core.machine import Member
-from ftkit.core.model import FRESH, Epoch, Policy, Record, Seat, Ticket, Version
+from ftkit.core.model import FRESH, Policy, Quorum, Record, Seat, Ticket, Version
 
 POLICY = Policy(gather_window=1.0, join_timeout=10.0, takeover_after=30.0, outage_grace=20.0)
 E = TypeVar("E")
@@ -16,18 +16,18 @@ def record(name: str) -> Record:
     return Record(replica_id=name, incarnation=f"{name}1", host=f"host-{name}")
 
 
-def ticket(name: str, epoch: int, version: Version = FRESH) -> Ticket:
-    return Ticket(replica_id=name, incarnation=f"{name}1", epoch=epoch, version=version)
+def ticket(name: str, quorum_id: int, version: Version = FRESH) -> Ticket:
+    return Ticket(replica_id=name, incarnation=f"{name}1", epoch=quorum_id, version=version)
 
 
-def epoch(id: int, names: str, version: Version = FRESH, **more: Any) -> Epoch:
-    return Epoch(id=id, seats=tuple(Seat(r, f"{r}1", version) for r in sorted(names)), **more)
+def quorum(id: int, names: str, version: Version = FRESH, **more: Any) -> Quorum:
+    return Quorum(id=id, seats=tuple(Seat(r, f"{r}1", version) for r in sorted(names)), **more)
 
 
 class Talk:
     """A machine and a clock; `hear` returns the effects of an event."""
 
-    def __init__(self, name: str = "a", others: str = "", current: Epoch | None = None) -> None:
+    def __init__(self, name: str = "a", others: str = "", current: Quorum | None = None) -> None:
         self.now = 100.0
         self.machine = Member(name, f"{name}1", POLICY)
         self.revision = 10
@@ -54,13 +54,13 @@ class Talk:
         self.hear(ev.Held(self.machine.ticket))
 
     def run_in(self, id: int, names: str) -> ev.Offer:
-        """Bring the member into an epoch."""
+        """Bring the member into a quorum."""
         self.hear(ev.Want(version=FRESH))
         self.hold()
         for other in names:
             if other != self.machine.replica_id:
                 self.change("members", other, record(other))
-        return only(self.change("epoch", "", epoch(id, names)), ev.Offer)
+        return only(self.change("epoch", "", quorum(id, names)), ev.Offer)
 
 
 def only(effects: list[ev.Effect], kind: type[E]) -> E:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftkit.core.drift import Held, choose, digest_of
-from ftkit.core.model import Epoch, Seat, Version
+from ftkit.core.model import Quorum, Seat, Version
 from ftkit.core.rank import Phase, Rank
 
 NOW = Version(7, 100)
@@ -37,11 +37,11 @@ def test_a_digest_of_digests_tells_which_rank_of_a_group_differs() -> None:
 
 
 def meet(number: int, digests: dict[str, int], ranks: dict[str, Rank]) -> None:
-    """Let members enter an epoch, and tell each other what they hold if that is what comes next."""
+    """Let members enter a quorum, and tell each other what they hold if that is what comes next."""
     seats = tuple(Seat(name, name, rank.version) for name, rank in ranks.items())
     for rank in ranks.values():
         rank.apply_group_status(rank.group_status(0.0), 0.0)
-        assert rank.offer(Epoch(id=number, seats=seats))
+        assert rank.offer(Quorum(id=number, seats=seats))
     greetings = highest([rank.greeting() for rank in ranks.values()])
     for rank in ranks.values():
         rank.met(greetings)

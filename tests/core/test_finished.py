@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Departed, Epoch, Finished, Run, Seat, Version
+from ftkit.core.model import FRESH, Departed, Finished, Quorum, Run, Seat, Version
 from tests.core.talk import Talk, none_of, only, record, ticket
 
-LAST = Epoch(id=2, seats=(Seat("b", "b1", FRESH), Seat("c", "c1", FRESH)), time=2000.0)
+LAST = Quorum(id=2, seats=(Seat("b", "b1", FRESH), Seat("c", "c1", FRESH)), time=2000.0)
 END = Finished(version=Version(2, 99), by="b", time=3000.0)
 BEFORE, SINCE = Run(launched=1000.0), Run(launched=4000.0)
 
@@ -23,7 +23,7 @@ def come_back(
 ) -> list[ev.Effect]:
     """Return what the machine of `a` wants done, which has just started; `b` and `c` have ended.
 
-    `others` are live all the same, and ask for an epoch with their versions, or do not.
+    `others` are live all the same, and ask for a quorum with their versions, or do not.
     """
     talk = Talk(current=LAST)
     talk.hear(ev.Ready(record=record("a"), run=run))
@@ -54,7 +54,7 @@ def test_who_comes_back_after_the_end_ends_too(run: Run, by: str) -> None:
     """Else it would do all steps again, alone, and perhaps save the result over that of the others."""
     effects = come_back(Finished(version=END.version, run_id=by, time=END.time), run)
     assert only(effects, ev.Leave).what == "finished"
-    assert none_of(effects, ev.PutEpoch)
+    assert none_of(effects, ev.PutQuorum)
 
 
 def test_several_who_come_back_do_not_begin_anew_together() -> None:
@@ -68,7 +68,7 @@ def test_who_comes_back_with_the_last_checkpoint_ends_too() -> None:
 
 
 def test_who_stood_still_while_the_others_finished_ends_too() -> None:
-    """It was in an epoch before the last one, and would wait for the others, or train on alone."""
+    """It was in a quorum before the last one, and would wait for the others, or train on alone."""
     assert only(come_back(END, version=Version(1, 40), left=1), ev.Leave).what == "finished"
 
 
@@ -98,7 +98,7 @@ def test_otherwise_training_begins_or_goes_on(
 ) -> None:
     effects = come_back(end, run, version=version, left=left)
     assert none_of(effects, ev.Leave)
-    assert [e for e in effects if isinstance(e, ev.PutEpoch)]
+    assert [e for e in effects if isinstance(e, ev.PutQuorum)]
 
 
 @pytest.mark.parametrize("theirs", [None, Version(2, 99)], ids=["still at work", "about to train longer"])

@@ -12,7 +12,7 @@ from ftkit.core.machine import RECORD_GRACE_S
 from ftkit.core.model import BROKEN, FRESH, Abort, Control, Departed, Record, Seat, Version
 from ftkit.core.proposing import PROPOSE_STAGGER_S
 from ftkit.core.seen import RETRY_S
-from tests.core.talk import POLICY, Talk, epoch, none_of, only, record, ticket
+from tests.core.talk import POLICY, Talk, none_of, only, quorum, record, ticket
 
 
 def test_a_member_holds_its_key_and_asks_until_it_is_told_that_both_stand() -> None:
@@ -26,14 +26,14 @@ def test_a_member_holds_its_key_and_asks_until_it_is_told_that_both_stand() -> N
     assert none_of(talk.tick(9.0), ev.Hold)
 
 
-def test_an_epoch_that_names_the_member_is_offered_once_with_the_records_of_all() -> None:
+def test_a_quorum_that_names_the_member_is_offered_once_with_the_records_of_all() -> None:
     talk = Talk(others="b")
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
-    offer = only(talk.change("epoch", "", epoch(1, "ab")), ev.Offer)
+    offer = only(talk.change("epoch", "", quorum(1, "ab")), ev.Offer)
     assert set(offer.records) == {"a", "b"}
     assert none_of(talk.tick(1.0), ev.Offer)
-    assert talk.machine.running == offer.epoch
+    assert talk.machine.running == offer.quorum
 
 
 def test_a_member_at_work_writes_nothing() -> None:
@@ -43,21 +43,21 @@ def test_a_member_at_work_writes_nothing() -> None:
     assert [talk.tick(1.0) for _ in range(5)] == [[]] * 5
 
 
-def test_one_left_out_asks_for_the_next_epoch_at_once() -> None:
+def test_one_left_out_asks_for_the_next_quorum_at_once() -> None:
     talk = Talk(others="b")
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
-    effects = talk.change("epoch", "", epoch(5, "b"))
+    effects = talk.change("epoch", "", quorum(5, "b"))
     assert none_of(effects, ev.Offer)
     assert only(effects, ev.Hold).ticket == ticket("a", 6)
 
 
-def test_an_epoch_on_a_stale_view_is_declined_and_ended_for_all() -> None:
+def test_a_quorum_on_a_stale_view_is_declined_and_ended_for_all() -> None:
     """Its plan would name this member as up to date with a state that it does not have."""
     talk = Talk(others="b")
     talk.hear(ev.Want(version=Version(2, 7)))
     talk.hold()
-    effects = talk.change("epoch", "", epoch(3, "ab"))
+    effects = talk.change("epoch", "", quorum(3, "ab"))
     assert none_of(effects, ev.Offer)
     assert only(effects, ev.PutAbort).abort.epoch == 3
     ticket_ = only(effects, ev.Hold).ticket
@@ -65,21 +65,21 @@ def test_an_epoch_on_a_stale_view_is_declined_and_ended_for_all() -> None:
     assert ticket_.epoch == 4
 
 
-def test_an_unknown_member_of_a_new_epoch_is_given_a_moment_to_appear() -> None:
-    """The watch of the member keys may lag behind that of the epoch."""
+def test_an_unknown_member_of_a_new_quorum_is_given_a_moment_to_appear() -> None:
+    """The watch of the member keys may lag behind that of the quorum."""
     talk = Talk()
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
-    assert none_of(talk.change("epoch", "", epoch(1, "ab")), ev.Offer, ev.PutAbort)
+    assert none_of(talk.change("epoch", "", quorum(1, "ab")), ev.Offer, ev.PutAbort)
     assert only(talk.change("members", "b", record("b"), after=0.5), ev.Offer)
     late = Talk()
     late.hear(ev.Want(version=FRESH))
     late.hold()
-    late.change("epoch", "", epoch(1, "ab"))
+    late.change("epoch", "", quorum(1, "ab"))
     assert only(late.tick(RECORD_GRACE_S), ev.PutAbort).abort.why == "b is gone"
 
 
-def test_leaving_in_error_ends_the_epoch_for_all_until_it_is_seen_to_have_ended() -> None:
+def test_leaving_in_error_ends_the_quorum_for_all_until_it_is_seen_to_have_ended() -> None:
     talk = Talk()
     talk.run_in(1, "ab")
     effects = talk.hear(ev.Want(version=FRESH, failed="no answer", offered=1))
@@ -90,12 +90,12 @@ def test_leaving_in_error_ends_the_epoch_for_all_until_it_is_seen_to_have_ended(
     assert none_of(talk.tick(RETRY_S), ev.PutAbort)
 
 
-def test_who_ends_before_its_first_epoch_proves_that_its_earlier_life_is_over() -> None:
+def test_who_ends_before_its_first_quorum_proves_that_its_earlier_life_is_over() -> None:
     """Its proof takes the place of that life's own, which others may need to go on without it."""
     talk = Talk(others="b")
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
-    found = epoch(5, "ab")
+    found = quorum(5, "ab")
     seats = tuple(Seat(name, f"{name}0", FRESH) for name in "ab")
     talk.change("epoch", "", msgspec.structs.replace(found, seats=seats))
     departed = only(talk.hear(ev.Died("SIGINT", FRESH)), ev.Depart).departed
@@ -110,7 +110,7 @@ def test_leaving_at_a_voted_boundary_is_no_error() -> None:
 
 
 def test_a_wish_that_crossed_an_offer_is_void() -> None:
-    """The ranks will find the offer; machine and ranks would be in different epochs otherwise."""
+    """The ranks will find the offer; machine and ranks would be in different quorums otherwise."""
     talk = Talk()
     talk.run_in(4, "ab")
     assert talk.hear(ev.Want(version=FRESH, offered=2)) == []
@@ -119,21 +119,21 @@ def test_a_wish_that_crossed_an_offer_is_void() -> None:
     assert talk.machine.running is None
 
 
-def test_the_end_of_the_running_epoch_is_told_once() -> None:
+def test_the_end_of_the_running_quorum_is_told_once() -> None:
     for section, name, value, why in [
         ("abort", "", Abort(epoch=1, by="b", why="b fell"), "b fell"),
-        ("epoch", "", epoch(2, "bc"), "superseded by epoch 2"),
+        ("epoch", "", quorum(2, "bc"), "superseded by quorum 2"),
         ("departed", "b", Departed(replica_id="b", incarnation="b1", how="SIGKILL"), "b is gone: SIGKILL"),
         ("members", "b", Record(replica_id="b", incarnation="b2"), "b is gone: was started again"),
     ]:
         talk = Talk()
         talk.run_in(1, "ab")
         end = only(talk.change(section, name, value), ev.AbortWork)
-        assert (end.epoch, end.why) == (1, why)
+        assert (end.quorum_id, end.why) == (1, why)
         assert none_of(talk.tick(1.0), ev.AbortWork)
 
 
-def test_news_of_other_epochs_and_incarnations_end_nothing() -> None:
+def test_news_of_other_quorums_and_incarnations_end_nothing() -> None:
     talk = Talk()
     talk.run_in(3, "ab")
     assert none_of(talk.change("abort", "", Abort(epoch=2)), ev.AbortWork)
@@ -149,83 +149,83 @@ def test_a_key_that_vanishes_without_proof_makes_a_suspect_and_no_more() -> None
     effects = talk.change("members", "b", None)
     assert only(effects, ev.Suspects).names == ("b",)
     assert none_of(effects, ev.AbortWork)
-    assert none_of(talk.tick(15.0), ev.AbortWork, ev.PutEpoch)
+    assert none_of(talk.tick(15.0), ev.AbortWork, ev.PutQuorum)
     assert only(talk.change("members", "b", record("b")), ev.Suspects).names == ()
 
 
 def test_a_lost_lease_is_made_good_without_the_old_ticket() -> None:
-    """I8: in a wiped etcd, a ticket for the epoch that runs would look like one for the next."""
+    """I8: in a wiped etcd, a ticket for the quorum that runs would look like one for the next."""
     talk = Talk()
     talk.run_in(1, "ab")
     assert only(talk.hear(ev.Held(None, member=False)), ev.Hold).ticket is None
 
 
-def test_a_wiped_etcd_gets_the_epoch_back() -> None:
+def test_a_wiped_etcd_gets_the_quorum_back() -> None:
     talk = Talk()
-    running = talk.run_in(3, "ab").epoch
-    put = only(talk.hear(ev.Listed("epoch")), ev.PutEpoch)
-    assert (put.epoch, put.revision) == (running, 0)
-    put = only(talk.change("epoch", "", epoch(1, "n")), ev.PutEpoch)
-    assert (put.epoch, put.revision) == (running, talk.revision)
+    running = talk.run_in(3, "ab").quorum
+    put = only(talk.hear(ev.Listed("epoch")), ev.PutQuorum)
+    assert (put.quorum, put.revision) == (running, 0)
+    put = only(talk.change("epoch", "", quorum(1, "n")), ev.PutQuorum)
+    assert (put.quorum, put.revision) == (running, talk.revision)
 
 
-def test_an_unrelated_epoch_of_the_same_number_is_gone_above() -> None:
+def test_an_unrelated_quorum_of_the_same_number_is_gone_above() -> None:
     """I8: newcomers were faster in the wiped etcd; otherwise two jobs would run on side by side."""
     talk = Talk()
-    running = talk.run_in(1, "ab").epoch
-    put = only(talk.change("epoch", "", epoch(1, "n")), ev.PutEpoch)
-    assert (put.epoch.id, put.epoch.seats, put.epoch.restored) == (2, running.seats, True)
-    end = only(talk.change("epoch", "", put.epoch), ev.AbortWork)
+    running = talk.run_in(1, "ab").quorum
+    put = only(talk.change("epoch", "", quorum(1, "n")), ev.PutQuorum)
+    assert (put.quorum.id, put.quorum.seats, put.quorum.restored) == (2, running.seats, True)
+    end = only(talk.change("epoch", "", put.quorum), ev.AbortWork)
     assert "superseded" in end.why
     assert not end.left_out
 
 
 def test_a_member_that_the_others_went_on_without_is_told_so() -> None:
-    """Waiting for an epoch in which to salvage its step would only take time."""
+    """Waiting for a quorum in which to salvage its step would only take time."""
     talk = Talk()
     talk.run_in(1, "ab")
-    assert only(talk.change("epoch", "", epoch(2, "b")), ev.AbortWork).left_out
+    assert only(talk.change("epoch", "", quorum(2, "b")), ev.AbortWork).left_out
 
 
 def test_the_first_proposer_goes_at_once_and_the_third_a_little_later() -> None:
     for name, order in [("a", 0), ("b", 1), ("c", 2)]:
-        talk = Talk(name, others="abc", current=epoch(4, "abc"))
+        talk = Talk(name, others="abc", current=quorum(4, "abc"))
         for other in "abc":
             talk.change("tickets", other, ticket(other, 5))
         early = talk.tick()
-        assert none_of(early, ev.PutEpoch) or order == 0
+        assert none_of(early, ev.PutQuorum) or order == 0
         if order:
-            assert only(talk.tick(PROPOSE_STAGGER_S * order), ev.PutEpoch).epoch.id == 5
+            assert only(talk.tick(PROPOSE_STAGGER_S * order), ev.PutQuorum).quorum.id == 5
 
 
 def test_a_member_counts_its_own_ticket_before_etcd_has_it() -> None:
-    """Each write of the ticket may be lost; the one of the epoch may get through."""
+    """Each write of the ticket may be lost; the one of the quorum may get through."""
     talk = Talk(others="b")
     talk.hear(ev.Want(version=Version(2, 7)))
     talk.change("tickets", "b", ticket("b", 1))
-    proposal = only(talk.tick(5.0), ev.PutEpoch)
-    assert [(s.replica_id, s.version) for s in proposal.epoch.seats] == [("a", Version(2, 7)), ("b", FRESH)]
+    proposal = only(talk.tick(5.0), ev.PutQuorum)
+    assert [(s.replica_id, s.version) for s in proposal.quorum.seats] == [("a", Version(2, 7)), ("b", FRESH)]
 
 
 def test_a_proposal_is_compared_with_what_it_was_decided_on() -> None:
-    talk = Talk("b", others="b", current=epoch(4, "a"))
+    talk = Talk("b", others="b", current=quorum(4, "a"))
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
-    assert none_of(talk.change("tickets", "b", ticket("b", 5)), ev.PutEpoch)
-    put = only(talk.tick(POLICY.takeover_after), ev.PutEpoch)
+    assert none_of(talk.change("tickets", "b", ticket("b", 5)), ev.PutQuorum)
+    put = only(talk.tick(POLICY.takeover_after), ev.PutQuorum)
     assert (put.revision, put.absent) == (7, ("a",))
 
 
 def test_in_silence_nobody_is_given_up_and_afterwards_the_wait_begins_anew() -> None:
     """I3: who seems to be gone may have come back unseen."""
-    talk = Talk("b", others="b", current=epoch(4, "a"))
+    talk = Talk("b", others="b", current=quorum(4, "a"))
     talk.hear(ev.Want(version=FRESH))
     talk.change("tickets", "b", ticket("b", 5))
     talk.hear(ev.Silence(True), after=20.0)
-    assert none_of(talk.tick(20.0), ev.PutEpoch)
-    assert none_of(talk.hear(ev.Silence(False)), ev.PutEpoch)
-    assert none_of(talk.tick(POLICY.takeover_after - 1.0), ev.PutEpoch)
-    assert only(talk.tick(1.0), ev.PutEpoch)
+    assert none_of(talk.tick(20.0), ev.PutQuorum)
+    assert none_of(talk.hear(ev.Silence(False)), ev.PutQuorum)
+    assert none_of(talk.tick(POLICY.takeover_after - 1.0), ev.PutQuorum)
+    assert only(talk.tick(1.0), ev.PutQuorum)
 
 
 def test_a_frozen_group_gives_its_keys_up_and_takes_them_again() -> None:
@@ -246,11 +246,11 @@ def test_who_stood_still_hears_also_that_the_others_have_gone_on() -> None:
     talk = Talk()
     talk.run_in(1, "abc")
     assert not only(talk.hear(ev.Frozen(True)), ev.AbortWork).left_out
-    assert only(talk.change("epoch", "", epoch(2, "bc")), ev.AbortWork).left_out
+    assert only(talk.change("epoch", "", quorum(2, "bc")), ev.AbortWork).left_out
     assert none_of(talk.tick(1.0), ev.AbortWork)
 
 
-def test_a_death_is_proven_and_ends_the_epoch_in_one_transaction() -> None:
+def test_a_death_is_proven_and_ends_the_quorum_in_one_transaction() -> None:
     talk = Talk()
     talk.run_in(1, "ab")
     depart = only(talk.hear(ev.Died("SIGKILL", Version(1, 5))), ev.Depart)
@@ -266,13 +266,13 @@ def test_a_death_is_proven_and_ends_the_epoch_in_one_transaction() -> None:
 
 def test_a_new_keeper_goes_on_where_the_dead_one_stopped() -> None:
     talk = Talk()
-    running = talk.run_in(3, "ab").epoch
+    running = talk.run_in(3, "ab").quorum
     heir = Talk("a", others="b", current=running)
     effects = heir.hear(ev.Ready(record=record("a"), running=running))
-    assert none_of(effects, ev.AbortWork, ev.Offer, ev.PutEpoch)
+    assert none_of(effects, ev.AbortWork, ev.Offer, ev.PutQuorum)
     ticket_ = only(heir.hear(ev.Want(version=FRESH, failed="x", offered=3)), ev.Hold).ticket
     assert ticket_ is not None
-    assert ticket_.epoch == 4, "it must never ask for an epoch again that it has left"
+    assert ticket_.epoch == 4, "it must never ask for a quorum again that it has left"
 
 
 def test_an_operators_request_is_told_once_and_acknowledged_until_it_is_gone() -> None:
@@ -289,8 +289,8 @@ def test_an_operators_request_is_told_once_and_acknowledged_until_it_is_gone() -
 
 names = st.sampled_from("abc")
 versions = st.sampled_from([FRESH, Version(1, 2), Version(2, 2)])
-some_epochs = st.builds(
-    lambda id, seats, before: epoch(
+some_quorums = st.builds(
+    lambda id, seats, before: quorum(
         id, "".join(sorted(seats)), FRESH, after=max(id - before, 0) if before else 0
     ),
     st.integers(1, 5),
@@ -303,7 +303,7 @@ some_events: st.SearchStrategy[ev.Event] = st.one_of(
     records.map(lambda r: ev.Changed("members", r.replica_id, r, 5)),
     names.map(lambda n: ev.Changed("members", n, None, 6)),
     tickets.map(lambda t: ev.Changed("tickets", t.replica_id, t, 7)),
-    some_epochs.map(lambda e: ev.Changed("epoch", "", e, e.id)),
+    some_quorums.map(lambda e: ev.Changed("epoch", "", e, e.id)),
     st.just(ev.Listed("epoch")),
     st.just(ev.Listed("members")),
     st.integers(1, 5).map(lambda i: ev.Changed("abort", "", Abort(epoch=i), 8)),
@@ -320,7 +320,7 @@ some_events: st.SearchStrategy[ev.Event] = st.one_of(
 @settings(max_examples=400, deadline=None)
 @pytest.mark.slow
 def test_whatever_it_hears_a_member_keeps_its_promises(story: list[tuple[ev.Event, float]]) -> None:
-    """It never goes back, never enters an epoch that it has left or that does not name it, never spins."""
+    """It never goes back, never enters a quorum that it has left or that does not name it, never spins."""
     talk = Talk()
     promised = entered = 0
     for event, pause in story:
@@ -332,13 +332,13 @@ def test_whatever_it_hears_a_member_keeps_its_promises(story: list[tuple[ev.Even
                 assert effect.ticket.epoch > entered
                 promised = max(promised, effect.ticket.epoch)
             elif isinstance(effect, ev.Offer):
-                assert effect.epoch.id > entered
-                assert effect.epoch.id >= promised
-                assert effect.epoch.names("a", "a1")
-                assert set(effect.records) == {s.replica_id for s in effect.epoch.seats}
-                entered = effect.epoch.id
-            elif isinstance(effect, ev.PutEpoch) and talk.machine.seen.epoch is not None:
-                assert effect.epoch.id > talk.machine.seen.epoch.id
+                assert effect.quorum.id > entered
+                assert effect.quorum.id >= promised
+                assert effect.quorum.names("a", "a1")
+                assert set(effect.records) == {s.replica_id for s in effect.quorum.seats}
+                entered = effect.quorum.id
+            elif isinstance(effect, ev.PutQuorum) and talk.machine.seen.quorum is not None:
+                assert effect.quorum.id > talk.machine.seen.quorum.id
 
 
 def test_changes_that_come_together_are_reacted_to_as_to_what_they_lead_to() -> None:
@@ -352,46 +352,46 @@ def test_changes_that_come_together_are_reacted_to_as_to_what_they_lead_to() -> 
     ]
     suspects = only(talk.machine.handle(*changes, now=talk.now), ev.Suspects)
     assert suspects.names == ("c",)
-    superseded = [ev.Changed("epoch", "", epoch(n, "ab"), 20 + n) for n in (2, 3)]
-    assert only(talk.machine.handle(*superseded, now=talk.now), ev.AbortWork).why == "superseded by epoch 3"
+    superseded = [ev.Changed("epoch", "", quorum(n, "ab"), 20 + n) for n in (2, 3)]
+    assert only(talk.machine.handle(*superseded, now=talk.now), ev.AbortWork).why == "superseded by quorum 3"
 
 
 def test_who_stood_still_yields_to_those_who_train_in_an_emptied_etcd() -> None:
-    """I9: it neither puts its old epoch above the running one, nor brings its state into that."""
+    """I9: it neither puts its old quorum above the running one, nor brings its state into that."""
     talk = Talk()
     talk.run_in(7, "ab")
     talk.hear(ev.Silence(True, stood_still=True))
     talk.change("members", "n", record("n"))
-    effects = talk.change("epoch", "", epoch(2, "n", version=Version(1, 5)))
-    assert none_of(effects, ev.PutEpoch)
+    effects = talk.change("epoch", "", quorum(2, "n", version=Version(1, 5)))
+    assert none_of(effects, ev.PutQuorum)
     assert "begun anew" in only(effects, ev.AbortWork).why
     talk.hear(ev.Want(version=Version(7, 420), left=7, failed="its peers are gone"))
     assert talk.machine.ticket is not None
     assert talk.machine.ticket.version == BROKEN
 
 
-def test_who_stood_still_ends_no_epoch_of_those_who_have_counted_up_to_its_number() -> None:
-    """I9: they have begun anew without a checkpoint, so that their epoch is 7 as well, or lower."""
+def test_who_stood_still_ends_no_quorum_of_those_who_have_counted_up_to_its_number() -> None:
+    """I9: they have begun anew without a checkpoint, so that their quorum is 7 as well, or lower."""
     for number in (7, 3):
         talk = Talk()
         talk.run_in(7, "ab")
         talk.hear(ev.Silence(True, stood_still=True))
         talk.hear(ev.Want(version=Version(7, 420), left=7, failed="its peers are gone"))
-        assert none_of(talk.tick(0.1), ev.PutAbort), "it does not know yet whose epoch that would end"
+        assert none_of(talk.tick(0.1), ev.PutAbort), "it does not know yet whose quorum that would end"
         talk.change("members", "n", record("n"))
-        talk.change("epoch", "", epoch(number, "n"))
+        talk.change("epoch", "", quorum(number, "n"))
         assert none_of(talk.hear(ev.Silence(False)), ev.PutAbort)
-        assert none_of(talk.tick(600.0), ev.PutAbort, ev.PutEpoch), "nor later, if it is not let in"
+        assert none_of(talk.tick(600.0), ev.PutAbort, ev.PutQuorum), "nor later, if it is not let in"
         assert talk.machine.want is not None
-        assert talk.machine.want.left == 0, "an epoch after the running one is not one that it has left"
+        assert talk.machine.want.left == 0, "a quorum after the running one is not one that it has left"
 
 
-def test_an_epoch_after_those_that_etcd_has_lost_is_numbered_by_the_time() -> None:
-    """I9: the checkpoint may be older than the last epochs, whose numbers nobody remembers."""
+def test_a_quorum_after_those_that_etcd_has_lost_is_numbered_by_the_time() -> None:
+    """I9: the checkpoint may be older than the last quorums, whose numbers nobody remembers."""
     for version, by_time in ((FRESH, False), (Version(3, 40), True)):
         talk = Talk()
         talk.hear(ev.Want(version=version))
         talk.hold()
         assert talk.machine.ticket is not None
         talk.change("tickets", "a", talk.machine.ticket)
-        assert only(talk.tick(5.0), ev.PutEpoch).by_time == by_time
+        assert only(talk.tick(5.0), ev.PutQuorum).by_time == by_time

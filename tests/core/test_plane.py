@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftkit.core.model import FRESH, Epoch, Record, Seat
+from ftkit.core.model import FRESH, Quorum, Record, Seat
 from ftkit.core.plane import plane_of
 
 
@@ -10,15 +10,15 @@ def record(name: str, ranks: int, cut: str) -> Record:
     return Record(replica_id=name, incarnation="i", transports=("h:1",) * ranks, cut=cut)
 
 
-def epoch(records: dict[str, Record]) -> Epoch:
-    return Epoch(id=7, seats=tuple(Seat(name, "i", FRESH) for name in records))
+def quorum(records: dict[str, Record]) -> Quorum:
+    return Quorum(id=7, seats=tuple(Seat(name, "i", FRESH) for name in records))
 
 
 def test_ranks_meet_their_counterparts_where_the_groups_are_alike() -> None:
     """Whether or not the cut is known."""
     for cut in ("", "x"):
         records = {name: record(name, 2, cut) for name in "ab"}
-        found = [plane_of(epoch(records), records, name, rank) for name in "ab" for rank in range(2)]
+        found = [plane_of(quorum(records), records, name, rank) for name in "ab" for rank in range(2)]
         assert [(p.name, p.rank) for p in found] == [("0", 0), ("1", 0), ("0", 1), ("1", 1)]
         assert {plane.size for plane in found} == {2}
         assert all(plane.speaks for plane in found)
@@ -28,7 +28,7 @@ def test_all_ranks_are_one_plane_where_the_groups_differ() -> None:
     """One of each group speaks for it."""
     records = {"a": record("a", 2, "x"), "b": record("b", 1, "y"), "c": record("c", 3, "z")}
     places = [("a", 0), ("a", 1), ("b", 0), ("c", 0), ("c", 1), ("c", 2)]
-    found = [plane_of(epoch(records), records, name, rank) for name, rank in places]
+    found = [plane_of(quorum(records), records, name, rank) for name, rank in places]
     assert {(p.name, p.size, p.groups) for p in found} == {("all", 6, (range(2), range(2, 3), range(3, 6)))}
     assert [plane.rank for plane in found] == list(range(6))
     assert [plane.speaks for plane in found] == [True, False, True, True, False, False]

@@ -1,4 +1,4 @@
-"""The six rules of epoch formation, one by one, and against a dumb twin."""
+"""The six rules of quorum formation, one by one, and against a dumb twin."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twin import twin
 
-from ftkit.core.model import BROKEN, FRESH, Departed, Epoch, Finished, Policy, Record, Seat, Ticket, Version
+from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, Record, Seat, Ticket, Version
 from ftkit.core.quorum import Propose, View, Wait, decide, obituary, proposers
 
 POLICY = Policy(join_timeout=10.0, gather_window=1.0, takeover_after=30.0)
@@ -21,19 +21,21 @@ def record(name: str, incarnation: str = "1") -> Record:
     return Record(replica_id=name, incarnation=incarnation)
 
 
-def ticket(name: str, epoch: int, version: Version = FRESH, incarnation: str = "1", **more: Any) -> Ticket:
-    return Ticket(replica_id=name, incarnation=incarnation, epoch=epoch, version=version, **more)
+def ticket(
+    name: str, quorum_id: int, version: Version = FRESH, incarnation: str = "1", **more: Any
+) -> Ticket:
+    return Ticket(replica_id=name, incarnation=incarnation, epoch=quorum_id, version=version, **more)
 
 
-def epoch(id: int, seats: dict[str, Version], **more: Any) -> Epoch:
-    return Epoch(id=id, seats=tuple(Seat(r, "1", v) for r, v in seats.items()), **more)
+def quorum(id: int, seats: dict[str, Version], **more: Any) -> Quorum:
+    return Quorum(id=id, seats=tuple(Seat(r, "1", v) for r, v in seats.items()), **more)
 
 
-def view(live: str, tickets: list[Ticket], current: Epoch | None = None, **more: Any) -> View:
+def view(live: str, tickets: list[Ticket], current: Quorum | None = None, **more: Any) -> View:
     """Build a view in which the letters of `live` hold member keys, and tickets stand since 0."""
     table = {t.replica_id: t for t in tickets}
     more.setdefault("tickets_seen", dict.fromkeys(table, 0.0))
-    return View(members={r: record(r) for r in live}, tickets=table, epoch=current, **more)
+    return View(members={r: record(r) for r in live}, tickets=table, quorum=current, **more)
 
 
 def names(decision: Propose | Wait) -> str:
@@ -47,7 +49,7 @@ def reason(decision: Propose | Wait) -> str:
     return decision.reason
 
 
-def test_the_first_epoch_waits_for_min_replicas_and_then_for_those_who_start_together() -> None:
+def test_the_first_quorum_waits_for_min_replicas_and_then_for_those_who_start_together() -> None:
     policy = Policy(min_replicas=2, gather_window=1.0)
     one = view("a", [ticket("a", 1)])
     assert "1 of at least 2" in reason(decide(one, policy, 0.0))
@@ -56,10 +58,10 @@ def test_the_first_epoch_waits_for_min_replicas_and_then_for_those_who_start_tog
     assert names(decide(two, policy, 6.0)) == "ab"
 
 
-def test_rule_1_only_live_members_with_a_ticket_for_the_next_epoch_are_candidates() -> None:
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9)})
+def test_rule_1_only_live_members_with_a_ticket_for_the_next_quorum_are_candidates() -> None:
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     stale = view("ab", [ticket("a", 8, V(7, 9)), ticket("b", 7, V(6, 9))], current)
-    assert "waiting for b of epoch 7 to stop" in reason(decide(stale, POLICY, 1.0))
+    assert "waiting for b of quorum 7 to stop" in reason(decide(stale, POLICY, 1.0))
     other = view("a", [ticket("a", 8, V(7, 9)), ticket("b", 8, V(7, 9))], current)
     assert names(decide(other, POLICY, 1.0)) == "a"
     restarted = view("a", [ticket("a", 8, V(7, 9), incarnation="0")], current)
@@ -68,30 +70,30 @@ def test_rule_1_only_live_members_with_a_ticket_for_the_next_epoch_are_candidate
 
 def test_rule_2_a_live_member_is_waited_for_but_not_for_ever() -> None:
     """A keeper may live while its trainer hangs."""
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     seen = view("ab", [ticket("a", 8, V(7, 9))], current)
     decision = decide(seen, POLICY, 3.0)
-    assert reason(decision) == "waiting for b of epoch 7 to stop, 3.0 s of 10 s"
+    assert reason(decision) == "waiting for b of quorum 7 to stop, 3.0 s of 10 s"
     assert isinstance(decision, Wait)
     assert decision.until == 10.0
     assert names(decide(seen, POLICY, 10.0)) == "a"
 
 
 def test_rule_2_nobody_waits_for_one_who_leaves() -> None:
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     seen = view("ab", [ticket("a", 8, V(7, 9)), ticket("b", 8, V(7, 9), leaving=True)], current)
     assert names(decide(seen, POLICY, 0.0)) == "a"
 
 
-def test_rule_3_too_few_form_no_epoch() -> None:
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9)})
+def test_rule_3_too_few_form_no_quorum() -> None:
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     seen = view("a", [ticket("a", 8, V(7, 9))], current)
     assert "1 of at least 2" in reason(decide(seen, Policy(min_replicas=2), 99.0))
 
 
 def test_rule_4_strangers_wait_until_a_vanished_member_must_have_fenced_itself() -> None:
     """I3: without proof of death it may still be committing."""
-    current = epoch(7, {"a": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9)})
     seen = view("b", [ticket("b", 8)], current, gone_since={"a": 100.0})
     decision = decide(seen, POLICY, 110.0)
     assert isinstance(decision, Wait)
@@ -103,48 +105,48 @@ def test_rule_4_strangers_wait_until_a_vanished_member_must_have_fenced_itself()
 
 
 def test_rule_4_proof_of_death_saves_the_wait() -> None:
-    current = epoch(7, {"a": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9)})
     dead = {"a": Departed(replica_id="a", incarnation="1", how="SIGKILL")}
     assert names(decide(view("b", [ticket("b", 8)], current, departed=dead), POLICY, 5.0)) == "b"
 
 
 def test_rule_4_a_new_incarnation_is_proof_unless_it_is_old_news() -> None:
-    """The watch of the member keys may lag behind that of the epoch that names a newer incarnation."""
-    current = epoch(7, {"a": V(6, 9)})
+    """The watch of the member keys may lag behind that of the quorum that names a newer incarnation."""
+    current = quorum(7, {"a": V(6, 9)})
     members = {"a": record("a", "2"), "b": record("b")}
     asked = {"b": ticket("b", 8)}
-    seen = View(members=members, tickets=asked, epoch=current, tickets_seen={"b": 0.0})
+    seen = View(members=members, tickets=asked, quorum=current, tickets_seen={"b": 0.0})
     assert names(decide(seen, POLICY, 5.0)) == "b"
-    behind = View(members=members, tickets=asked, epoch=current, behind={"a"})
+    behind = View(members=members, tickets=asked, quorum=current, behind={"a"})
     assert "disappeared without proof" in reason(decide(behind, POLICY, 5.0))
 
 
 def test_rule_4_strangers_never_replace_members_that_are_alive() -> None:
-    current = epoch(7, {"a": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9)})
     decision = decide(view("ab", [ticket("b", 8)], current), POLICY, 1e6)
-    assert decision == Wait(reason="epoch 7 is held by a, who did not ask for a new one")
+    assert decision == Wait(reason="quorum 7 is held by a, who did not ask for a new one")
 
 
 def test_rule_4_one_who_has_not_healed_yet_waits_for_those_who_have_the_state() -> None:
     """I1: otherwise a short partition in the middle of a heal throws the whole training away."""
-    current = epoch(8, {"a": V(7, 100), "b": FRESH})
+    current = quorum(8, {"a": V(7, 100), "b": FRESH})
     seen = view("b", [ticket("b", 9, BROKEN)], current, gone_since={"a": 50.0})
     assert "no live member has a whole state" in reason(decide(seen, POLICY, 60.0))
     seen = view("bc", [ticket("b", 9, BROKEN), ticket("c", 9)], current, gone_since={"a": 50.0})
-    assert "only a had the state of epoch 8" in reason(decide(seen, POLICY, 60.0))
+    assert "only a had the state of quorum 8" in reason(decide(seen, POLICY, 60.0))
     assert names(decide(seen, POLICY, 80.0)) == "bc"
 
 
-def test_rule_4_a_newcomer_with_the_state_that_the_epoch_began_with_does_not_stand_in_for_it() -> None:
+def test_rule_4_a_newcomer_with_the_state_that_the_quorum_began_with_does_not_stand_in_for_it() -> None:
     """I1: a went on from step 100 while c, restored from a checkpoint, is still there."""
-    current = epoch(8, {"a": V(7, 100), "b": FRESH})
+    current = quorum(8, {"a": V(7, 100), "b": FRESH})
     tickets = [ticket("b", 9, BROKEN), ticket("c", 9, V(7, 100))]
     seen = view("bc", tickets, current, gone_since={"a": 50.0})
-    assert "only a had the state of epoch 8" in reason(decide(seen, POLICY, 60.0))
+    assert "only a had the state of quorum 8" in reason(decide(seen, POLICY, 60.0))
 
 
 def test_rule_5_shrink_only_leaves_newcomers_out_if_enough_members_remain() -> None:
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     tickets = [ticket("a", 8, V(7, 9), shrink_only=True), ticket("c", 8)]
     assert names(decide(view("ac", tickets, current), POLICY, 0.0)) == "a"
     assert names(decide(view("ac", tickets, current), Policy(min_replicas=2), 0.0)) == "ac"
@@ -152,7 +154,7 @@ def test_rule_5_shrink_only_leaves_newcomers_out_if_enough_members_remain() -> N
 
 def test_members_that_only_have_a_question_for_each_other_do_not_wait_for_more() -> None:
     """One of them has died while they evaluated the model; they go on with that."""
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9), "d": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9), "d": V(6, 9)})
     policy = Policy(min_replicas=3)
     asking = [ticket(r, 8, V(7, 9), shrink_only=True, few_will_do=True) for r in "ab"]
     assert names(decide(view("abc", [*asking, ticket("c", 8)], current), policy, 0.0)) == "ab"
@@ -161,19 +163,19 @@ def test_members_that_only_have_a_question_for_each_other_do_not_wait_for_more()
 
 
 def test_who_is_the_last_to_end_its_script_does_not_wait_for_more() -> None:
-    """It has begun a step that nobody makes. If it is one, the next epoch needs as many as ever."""
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9)})
+    """It has begun a step that nobody makes. If it is one, the next quorum needs as many as ever."""
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     for how, decided in (("SIGKILL", False), ("left", True)):
         gone = {"b": Departed(replica_id="b", incarnation="1", how=how)}
         seen = view("a", [ticket("a", 8, V(7, 9))], current, departed=gone)
         assert isinstance(decide(seen, Policy(min_replicas=2), 0.0), Propose) is decided
-    alone = view("a", [ticket("a", 9, V(7, 9))], epoch(8, {"a": V(7, 9)}), departed=gone)
+    alone = view("a", [ticket("a", 9, V(7, 9))], quorum(8, {"a": V(7, 9)}), departed=gone)
     assert "1 of at least 2" in reason(decide(alone, Policy(min_replicas=2), 0.0))
 
 
 def test_rule_5_a_newcomer_that_asks_to_shrink_does_not_keep_itself_out() -> None:
-    """It asked when it was a member, and was left out of the epoch that followed."""
-    current = epoch(7, {"a": V(6, 9)})
+    """It asked when it was a member, and was left out of the quorum that followed."""
+    current = quorum(7, {"a": V(6, 9)})
     tickets = [ticket("a", 8, V(7, 9)), ticket("c", 8, V(6, 9), shrink_only=True)]
     assert names(decide(view("ac", tickets, current), POLICY, 0.0)) == "ac"
 
@@ -186,7 +188,7 @@ def test_rule_6_the_new_number_is_above_all_that_candidates_have_lived_or_heard_
 
 
 def test_spares_are_left_out_but_never_all_who_have_the_newest_state() -> None:
-    current = epoch(7, {"a": V(6, 9), "b": V(6, 9)})
+    current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     policy = Policy(max_replicas=2, join_timeout=0.0)
     tickets = [ticket("a", 8, V(7, 9)), ticket("b", 8, V(7, 9)), ticket("c", 8, V(6, 9))]
     assert names(decide(view("abc", tickets, current), policy, 0.0)) == "ab"
@@ -195,16 +197,16 @@ def test_spares_are_left_out_but_never_all_who_have_the_newest_state() -> None:
 
 
 def test_after_a_clash_of_numbers_an_equal_version_of_strangers_is_not_trusted() -> None:
-    """I8: a wiped etcd let an unrelated job count up to the same epoch and step."""
-    current = epoch(2, {"a": V(1, 5)}, restored=True)
+    """I8: a wiped etcd let an unrelated job count up to the same quorum and step."""
+    current = quorum(2, {"a": V(1, 5)}, restored=True)
     tickets = [ticket("a", 3, V(1, 5)), ticket("n", 3, V(1, 5))]
     assert names(decide(view("an", tickets, current), POLICY, 0.0)) == "a"
     tickets = [ticket("a", 3, V(1, 5)), ticket("n", 3, V(1, 4))]
     assert names(decide(view("an", tickets, current), POLICY, 0.0)) == "an"
 
 
-def test_proposers_are_the_first_live_members_of_the_epoch_or_else_the_lowest_names() -> None:
-    current = epoch(7, dict.fromkeys("bcdef", V(6, 9)))
+def test_proposers_are_the_first_live_members_of_the_quorum_or_else_the_lowest_names() -> None:
+    current = quorum(7, dict.fromkeys("bcdef", V(6, 9)))
     assert proposers(view("acdef", [], current)) == ("c", "d", "e")
     assert proposers(view("hgaz", [], current)) == ("a", "g", "h")
     assert proposers(view("", [], current)) == ()
@@ -251,7 +253,7 @@ def views(draw: st.DrawFn) -> View:
             r: Departed(replica_id=r, incarnation=draw(tokens), how=draw(st.sampled_from(["left", "exit 1"])))
             for r in draw(some)
         },
-        epoch=Epoch(
+        quorum=Quorum(
             id=draw(st.integers(1, 4)),
             seats=seats,
             restored=draw(flags),
@@ -318,13 +320,13 @@ def test_a_proposal_is_sane(seen: View, policy: Policy, now: float) -> None:
     assert not policy.max_replicas or len(ids) <= policy.max_replicas
     assert all(seen.members[s.replica_id].incarnation == s.incarnation for s in decision.seats)
     assert all(decision.id >= seen.tickets[r].epoch > seen.tickets[r].version.epoch - 6 for r in ids)
-    assert seen.epoch is None or decision.id > seen.epoch.id
+    assert seen.quorum is None or decision.id > seen.quorum.id
     assert max(s.version for s in decision.seats) >= FRESH
 
 
 def parted(versions: dict[str, Version], apart: dict[str, str], **policy: Any) -> Propose | Wait:
-    """Let all members of epoch 7 ask for the next; `apart` says whom each of them cannot reach."""
-    current = epoch(7, dict.fromkeys(versions, V(6, 9)))
+    """Let all members of quorum 7 ask for the next; `apart` says whom each of them cannot reach."""
+    current = quorum(7, dict.fromkeys(versions, V(6, 9)))
     tickets = [ticket(r, 8, v, unreached=tuple(apart.get(r, ""))) for r, v in versions.items()]
     return decide(view("".join(versions), tickets, current), Policy(**policy), 0.0)
 
@@ -359,7 +361,7 @@ def test_all_meet_or_all_who_meet_can_reach_each_other(
     steps: dict[str, int], apart: dict[str, set[str]], least: int
 ) -> None:
     versions = {r: V(6, step) for r, step in steps.items()}
-    current = epoch(7, dict.fromkeys(steps, V(6, 0)))
+    current = quorum(7, dict.fromkeys(steps, V(6, 0)))
     tickets = [ticket(r, 8, v, unreached=tuple(sorted(apart.get(r, ())))) for r, v in versions.items()]
     decision = decide(view("".join(steps), tickets, current), Policy(min_replicas=least), 0.0)
     if len(steps) < least:
@@ -376,7 +378,7 @@ def test_who_stood_still_leaves_the_lead_to_those_who_went_on() -> None:
     """I9: they may come back from a checkpoint that is newer than its state. It does not wait for ever."""
     left_behind = Ticket(replica_id="c", incarnation="1", epoch=9, version=V(6, 9), stood_still=True)
     dead = {r: Departed(replica_id=r, incarnation="1", how="SIGKILL") for r in "ab"}
-    current = epoch(8, {"a": V(7, 20), "b": V(7, 20)})
+    current = quorum(8, {"a": V(7, 20), "b": V(7, 20)})
     alone = view("c", [left_behind], current, departed=dead, tickets_seen={"c": 0.0})
     assert "stood still while others may have gone on" in reason(decide(alone, POLICY, 5.0))
     assert names(decide(alone, POLICY, 31.0)) == "c"

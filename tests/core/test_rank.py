@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from ftkit.core.loop import Loop
-from ftkit.core.model import BROKEN, FRESH, Epoch, Seat, Version
+from ftkit.core.model import BROKEN, FRESH, Quorum, Seat, Version
 from ftkit.core.rank import ALL_LEAVE, LEAVE_S, SERVES_AGAIN, Phase, Rank
 
 MINE = Version(6, 99)
 
 
-def epoch(number: int, names: str = "ab", after: int = 0) -> Epoch:
-    return Epoch(id=number, seats=tuple(Seat(r, f"{r}1", MINE) for r in names), after=after)
+def quorum(number: int, names: str = "ab", after: int = 0) -> Quorum:
+    return Quorum(id=number, seats=tuple(Seat(r, f"{r}1", MINE) for r in names), after=after)
 
 
 def go_on(rank: Rank, now: float = 0.0) -> Phase:
@@ -32,16 +32,16 @@ def greet(rank: Rank, *others: Version, cannot: int = 0, question: int = 0, loop
 
 
 def ready(number: int = 7, **more: int) -> Rank:
-    """Return a rank that can begin a step of epoch 7, with one other member."""
+    """Return a rank that can begin a step of quorum 7, with one other member."""
     rank = Rank("a", **more)
     rank.version = MINE
-    assert rank.offer(epoch(number))
+    assert rank.offer(quorum(number))
     greet(rank, MINE)
     assert go_on(rank) is Phase.READY
     return rank
 
 
-def voting(following: Epoch | None = None, **more: int) -> Rank:
+def voting(following: Quorum | None = None, **more: int) -> Rank:
     """Return a rank that has voted on its first step."""
     rank = ready(**more)
     rank.begin()
@@ -51,7 +51,7 @@ def voting(following: Epoch | None = None, **more: int) -> Rank:
     return rank
 
 
-def test_a_committed_step_is_named_by_the_epoch_in_which_it_was() -> None:
+def test_a_committed_step_is_named_by_the_quorum_in_which_it_was() -> None:
     rank = voting()
     assert rank.conclude(rank.count([0, 7, -7, 99, -99, 7, -7, 0, 0, 0, 0]))
     assert rank.phase is Phase.APPLYING
@@ -76,17 +76,17 @@ def test_a_vote_that_failed_leaves_the_version_as_it_was() -> None:
     assert (rank.version, rank.want(offered=7).left) == (MINE, 7)
 
 
-def test_the_next_epoch_is_entered_at_the_vote_in_which_all_are_ready() -> None:
-    following = epoch(8, "abc", after=7)
+def test_the_next_quorum_is_entered_at_the_vote_in_which_all_are_ready() -> None:
+    following = quorum(8, "abc", after=7)
     for newest, phase, number in [(8, Phase.MEETING, 8), (7, Phase.READY, 7)]:
         rank = voting(following)
         assert rank.conclude(rank.count([0, 8, -newest, 99, -99, 7, -7, 0, 0, 0, 0]))
         rank.applied()
-        assert (rank.phase, rank.epoch and rank.epoch.id) == (phase, number)
+        assert (rank.phase, rank.quorum and rank.quorum.id) == (phase, number)
 
 
-def test_one_whom_the_next_epoch_leaves_out_leaves_with_the_vote() -> None:
-    rank = voting(epoch(8, "b", after=7))
+def test_one_whom_the_next_quorum_leaves_out_leaves_with_the_vote() -> None:
+    rank = voting(quorum(8, "b", after=7))
     rank.leave("drain", 0.0)
     rank.conclude(rank.count([0, 8, -8, 99, -99, 7, -7, 0, 0, 0, 0]))
     rank.applied()
@@ -108,7 +108,7 @@ def test_when_all_are_to_leave_they_do_so_with_one_vote() -> None:
         assert (go_on(rank), rank.version) == (phase, Version(7, 100))
 
 
-def test_one_who_is_to_leave_waits_a_moment_for_an_epoch_without_it() -> None:
+def test_one_who_is_to_leave_waits_a_moment_for_a_quorum_without_it() -> None:
     rank = ready()
     rank.leave("SIGTERM", 10.0)
     assert go_on(rank, 10.0) is Phase.READY
@@ -118,8 +118,8 @@ def test_one_who_is_to_leave_waits_a_moment_for_an_epoch_without_it() -> None:
 
 @pytest.mark.parametrize("switch", [False, True])
 def test_an_update_that_failed_half_way_makes_a_state_that_nobody_trusts(switch: bool) -> None:
-    """I5; at the boundary to another epoch it heals there, and the others lose nothing."""
-    following = epoch(8, after=7) if switch else None
+    """I5; at the boundary to another quorum it heals there, and the others lose nothing."""
+    following = quorum(8, after=7) if switch else None
     rank = voting(following)
     to = 8 if switch else 7
     rank.conclude(rank.count([0, to, -to, 99, -99, 7, -7, 0, 0, 0, 0]))
@@ -144,7 +144,7 @@ def test_a_half_healed_member_votes_no() -> None:
 def test_nobody_joins_in_the_middle_of_what_a_newcomer_begins_at_its_top() -> None:
     """With several optimizers each makes a step: all go on with the same one."""
     rank = ready()
-    following = epoch(8, "abc", after=7)
+    following = quorum(8, "abc", after=7)
     assert rank.offer(following)
     for rank.loop.place, number in ((1, 7), (0, 8)):
         want = rank.want(offered=8)
@@ -162,7 +162,7 @@ def test_a_question_is_asked_again_if_all_have_yet_to_hear_the_answer(other: int
     rank.question = 2
     want = rank.want(offered=7)
     assert (want.shrink_only, want.few_will_do) == (True, True)
-    assert rank.offer(epoch(8))
+    assert rank.offer(quorum(8))
     greet(rank, MINE, question=other)
     assert rank.all_ask is again
     assert not rank.lacks_members
@@ -173,7 +173,7 @@ def test_a_question_is_asked_again_if_all_have_yet_to_hear_the_answer(other: int
 def test_who_cannot_send_its_state_goes_on_without_newcomers_for_a_while() -> None:
     """Else it would fail with each of them, and end with the only state that there is."""
     rank = ready()
-    following = epoch(8, "abc", after=7)
+    following = quorum(8, "abc", after=7)
     assert rank.offer(following)
     rank.could_not_serve()
     assert (rank.want(offered=8).shrink_only, rank.want(offered=8).few_will_do) == (True, False)
@@ -198,7 +198,7 @@ def fail_in_step(can_salvage: bool = True) -> Rank:
 def test_a_step_is_saved_if_all_can_go_on_with_theirs(cannot: int, other: Version, phase: Phase) -> None:
     rank = fail_in_step()
     assert rank.want(offered=7).shrink_only
-    assert rank.offer(epoch(8))
+    assert rank.offer(quorum(8))
     greet(rank, other, cannot=cannot)
     assert go_on(rank) is phase
     assert not rank.resumes
@@ -210,7 +210,7 @@ def test_who_is_ahead_in_its_loop_comes_to_its_top_by_itself() -> None:
     rank.loop.has_top = True
     rank.loop.end(0)
     rank.loop.begin()
-    assert rank.offer(epoch(8))
+    assert rank.offer(quorum(8))
     greet(rank, MINE, cannot=1, loop=Loop())
     for following, counts in ((1, False), (2, False), (0, True)):
         assert rank.loop.astray
@@ -231,7 +231,7 @@ def test_a_rank_waits_for_another_one_of_its_group_that_is_still_in_a_lost_step(
 
 
 def test_a_step_that_is_lost_for_one_rank_of_a_group_is_lost_for_all() -> None:
-    """One would wait for an epoch while the others wait for it in a collective of the script's."""
+    """One would wait for a quorum while the others wait for it in a collective of the script's."""
     assert not fail_in_step(can_salvage=False).resumes
     rank = ready()
     rank.begin()
@@ -245,7 +245,7 @@ def test_a_step_that_is_lost_for_one_rank_of_a_group_is_lost_for_all() -> None:
 
 
 def test_one_who_is_to_leave_gives_up_the_step_that_it_saves() -> None:
-    """No epoch will be offered to it any more."""
+    """No quorum will be offered to it any more."""
     rank = fail_in_step()
     rank.leave("SIGTERM", 1.0)
     assert go_on(rank, 1.0) is Phase.LEAVING
@@ -256,29 +256,29 @@ def test_a_vote_that_was_broken_off_leaves_nothing_to_go_on_with() -> None:
     assert go_on(voting()) is Phase.OUT
 
 
-def test_news_of_an_epoch_may_come_before_it() -> None:
+def test_news_of_a_quorum_may_come_before_it() -> None:
     rank = ready()
-    rank.fail("c died", epoch=8)
+    rank.fail("c died", quorum_id=8)
     assert not rank.error
     rank.fail("b died")
     go_on(rank)
-    assert rank.offer(epoch(8))
+    assert rank.offer(quorum(8))
     assert rank.error == "c died"
 
 
-def test_who_left_an_epoch_does_not_enter_the_one_that_was_to_follow_it() -> None:
+def test_who_left_a_quorum_does_not_enter_the_one_that_was_to_follow_it() -> None:
     rank = ready()
     rank.fail("b died")
     go_on(rank)
-    assert not rank.offer(epoch(8, after=7))
-    assert rank.offer(epoch(9, after=8)), "but it may join those who have gone on"
+    assert not rank.offer(quorum(8, after=7))
+    assert rank.offer(quorum(9, after=8)), "but it may join those who have gone on"
 
 
 def test_after_enough_failures_there_is_no_use_in_trying_again() -> None:
     rank = Rank("a", max_retries=2)
     for number in range(1, 4):
         assert not rank.gave_up
-        rank.offer(epoch(number))
+        rank.offer(quorum(number))
         greet(rank, FRESH)
         rank.fail("out of memory", own=True)
         go_on(rank)

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Departed, Epoch, Record, Seat, Ticket, Version
+from ftkit.core.model import FRESH, Departed, Quorum, Record, Seat, Ticket, Version
 from ftkit.core.quorum import is_live, obituary, standing_ticket
 from ftkit.core.seen import RETRY_S, Repeater, Seen
 
@@ -24,9 +24,9 @@ def gone(name: str, revision: int) -> ev.Changed:
     return ev.Changed("members", name, None, revision)
 
 
-def epoch(id: int, revision: int, **incarnations: str) -> ev.Changed:
+def quorum(id: int, revision: int, **incarnations: str) -> ev.Changed:
     seats = tuple(Seat(r, i, FRESH) for r, i in sorted(incarnations.items()))
-    return ev.Changed("epoch", "", Epoch(id=id, seats=seats), revision)
+    return ev.Changed("epoch", "", Quorum(id=id, seats=seats), revision)
 
 
 def seen(*events: ev.Listed | ev.Changed) -> Seen:
@@ -44,24 +44,24 @@ def test_a_listing_replaces_all_that_was_known() -> None:
 
 
 def test_an_absence_counts_from_the_first_sight_of_it() -> None:
-    made = seen(put("a", "a1", 1), epoch(1, 2, a="a1"), gone("a", 3), put("b", "b1", 4))
+    made = seen(put("a", "a1", 1), quorum(1, 2, a="a1"), gone("a", 3), put("b", "b1", 4))
     assert made.gone_since == {"a": 2.0}
 
 
-def test_an_absence_counts_from_the_epoch_that_names_the_member_at_the_earliest() -> None:
+def test_an_absence_counts_from_the_quorum_that_names_the_member_at_the_earliest() -> None:
     """It may have been gone before, been started again, and joined unseen: the watches lag."""
-    made = seen(put("a", "a1", 1), epoch(1, 2, a="a1"), gone("a", 3), epoch(2, 9, a="a2"))
+    made = seen(put("a", "a1", 1), quorum(1, 2, a="a1"), gone("a", 3), quorum(2, 9, a="a2"))
     assert made.gone_since == {"a": 3.0}
 
 
 def test_an_absence_counts_anew_after_a_listing() -> None:
     """A member may have been back, at work, in the gap between two watches (I3)."""
-    made = seen(put("a", "a1", 1), epoch(1, 2, a="a1"), gone("a", 3), ev.Listed("members"))
+    made = seen(put("a", "a1", 1), quorum(1, 2, a="a1"), gone("a", 3), ev.Listed("members"))
     assert made.gone_since == {"a": 3.0}
 
 
 def test_clocks_restart_after_a_silence() -> None:
-    made = seen(epoch(1, 2, a="a1"), put("b", "b1", 3))
+    made = seen(quorum(1, 2, a="a1"), put("b", "b1", 3))
     made.absorb(ev.Changed("tickets", "b", Ticket(replica_id="b", incarnation="b1", epoch=2)), 4.0)
     made.restart_clocks(50.0)
     assert made.gone_since == {"a": 50.0}
@@ -73,28 +73,28 @@ def test_a_ticket_counts_while_it_stands() -> None:
     ticket = Ticket(replica_id="b", incarnation="b1", epoch=2, version=Version(1, 5))
     made.absorb(ev.Changed("tickets", "b", ticket, 2), 7.0)
     assert made.tickets_seen == {"b": 7.0}
-    made.absorb(epoch(2, 3, b="b1"), 8.0)
+    made.absorb(quorum(2, 3, b="b1"), 8.0)
     assert made.tickets_seen == {}
 
 
-def test_a_record_older_than_the_epoch_is_no_proof_that_its_member_was_replaced() -> None:
-    """The epoch names a2; that the members' watch still shows a1 means that it is late."""
-    made = seen(put("a", "a1", 1), epoch(2, 9, a="a2"))
+def test_a_record_older_than_the_quorum_is_no_proof_that_its_member_was_replaced() -> None:
+    """The quorum names a2; that the members' watch still shows a1 means that it is late."""
+    made = seen(put("a", "a1", 1), quorum(2, 9, a="a2"))
     assert obituary(made, Seat("a", "a2", FRESH)) is None
     made.absorb(put("a", "a2", 8), 3.0)
     assert obituary(made, Seat("a", "a2", FRESH)) is None
 
 
-def test_a_record_newer_than_the_epoch_is_proof() -> None:
-    made = seen(epoch(2, 5, a="a1"), put("a", "a2", 6))
+def test_a_record_newer_than_the_quorum_is_proof() -> None:
+    made = seen(quorum(2, 5, a="a1"), put("a", "a2", 6))
     assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
 
 
 def test_an_incarnation_that_was_seen_to_be_followed_is_past_whatever_the_revisions() -> None:
     """The proposer did not know yet, and named the one that is gone."""
-    made = seen(put("a", "a1", 1), put("a", "a2", 2), epoch(2, 5, a="a1"))
+    made = seen(put("a", "a1", 1), put("a", "a2", 2), quorum(2, 5, a="a1"))
     assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
-    made = seen(put("a", "a1", 1), gone("a", 2), put("a", "a2", 3), epoch(2, 5, a="a1"))
+    made = seen(put("a", "a1", 1), gone("a", 2), put("a", "a2", 3), quorum(2, 5, a="a1"))
     assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
 
 
@@ -137,7 +137,7 @@ def news(draw: st.DrawFn) -> ev.Listed | ev.Changed:
             epoch=st.integers(1, 3),
         ),
         "epoch": st.builds(
-            lambda id, seats: Epoch(id=id, seats=tuple(Seat(r, i, FRESH) for r, i in sorted(seats.items()))),
+            lambda id, seats: Quorum(id=id, seats=tuple(Seat(r, i, FRESH) for r, i in sorted(seats.items()))),
             st.integers(1, 3),
             st.dictionaries(st.sampled_from(NAMES), st.sampled_from(INCARNATIONS)),
         ),
@@ -159,11 +159,11 @@ def test_what_is_kept_up_change_by_change_is_what_a_look_at_all_finds(script: li
     made = Seen()
     since: dict[tuple[str, str], float] = {}
     for now, event in enumerate(script):
-        before = 0 if made.epoch is None else made.epoch.id
+        before = 0 if made.quorum is None else made.quorum.id
         made.absorb(event, float(now))
-        seats = () if made.epoch is None else made.epoch.seats
-        new_epoch = made.epoch is None or made.epoch.id != before
-        if new_epoch or (isinstance(event, ev.Listed) and event.section == "members"):
+        seats = () if made.quorum is None else made.quorum.seats
+        new_quorum = made.quorum is None or made.quorum.id != before
+        if new_quorum or (isinstance(event, ev.Listed) and event.section == "members"):
             since = {key: at for key, at in since.items() if key[0] != "empty"}
         holds = {("stands", r) for r in made.tickets if standing_ticket(made, r) is not None}
         holds |= {("empty", s.replica_id) for s in seats if not is_live(made, s)}
@@ -171,7 +171,7 @@ def test_what_is_kept_up_change_by_change_is_what_a_look_at_all_finds(script: li
         assert made.tickets_seen == {r: at for (what, r), at in since.items() if what == "stands"}
         assert made.gone_since == {r: at for (what, r), at in since.items() if what == "empty"}
         ended = [s for s in seats if obituary(made, s) is not None]
-        if made.epoch is not None:
-            doubted = made.in_doubt(made.epoch)
+        if made.quorum is not None:
+            doubted = made.in_doubt(made.quorum)
             assert [s for s in doubted if obituary(made, s) is not None] == ended
             assert set(made.gone_since) <= {s.replica_id for s in doubted}

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from ftkit.core.vote import ballot, tally
 
-GOOD = {"ok": True, "next": 7, "epoch": 7, "step": 99}
+GOOD = {"ok": True, "next": 7, "quorum_id": 7, "step": 99}
 
 
 def reduce(*ballots: list[int]) -> list[int]:
@@ -16,7 +16,7 @@ def reduce(*ballots: list[int]) -> list[int]:
     return [max(column) for column in zip(*ballots, strict=True)]
 
 
-def test_a_step_commits_when_all_say_ok_at_one_step_of_one_epoch() -> None:
+def test_a_step_commits_when_all_say_ok_at_one_step_of_one_quorum() -> None:
     good = ballot(**GOOD)  # type: ignore[arg-type]
     assert tally(reduce(good, good), participants=2, min_replicas=2).commit
 
@@ -26,7 +26,7 @@ def test_a_step_commits_when_all_say_ok_at_one_step_of_one_epoch() -> None:
     [
         ({"ok": False}, "voted no"),
         ({"step": 98}, "different steps .98 to 99."),
-        ({"epoch": 8}, "different epochs .7 to 8."),
+        ({"quorum_id": 8}, "different quorums .7 to 8."),
     ],
 )
 def test_one_dissenter_is_enough_and_the_verdict_says_why(other: dict[str, int], why: str) -> None:
@@ -46,7 +46,7 @@ def test_too_few_participants_commit_nothing() -> None:
 
 
 @pytest.mark.parametrize(("ready", "next_"), [((8, 8), 8), ((8, 7), 7), ((8, 9), 7)])
-def test_the_next_epoch_is_entered_when_all_are_ready_for_it(ready: tuple[int, int], next_: int) -> None:
+def test_the_next_quorum_is_entered_when_all_are_ready_for_it(ready: tuple[int, int], next_: int) -> None:
     """So all change at one boundary, and whoever is not ready yet costs nobody anything."""
     ballots = [ballot(**{**GOOD, "next": n}) for n in ready]  # type: ignore[arg-type]
     verdict = tally(reduce(*ballots), participants=2, min_replicas=1)
@@ -54,7 +54,7 @@ def test_the_next_epoch_is_entered_when_all_are_ready_for_it(ready: tuple[int, i
 
 
 votes = st.builds(
-    ballot, ok=st.booleans(), next=st.integers(1, 4), epoch=st.integers(1, 3), step=st.integers(0, 3)
+    ballot, ok=st.booleans(), next=st.integers(1, 4), quorum_id=st.integers(1, 3), step=st.integers(0, 3)
 )
 
 

@@ -15,7 +15,7 @@ Answer = tuple[str, object, object]
 
 
 def box(view: View, seat: Seat) -> str:
-    """Say in which state a member of the current epoch is."""
+    """Say in which state a member of the current quorum is."""
     record = view.members.get(seat.replica_id)
     departed = view.departed.get(seat.replica_id)
     if record is not None and record.incarnation == seat.incarnation:
@@ -33,8 +33,8 @@ def box(view: View, seat: Seat) -> str:
 
 
 def asks(view: View, name: str) -> Ticket | None:
-    """Return the ticket of a live member for an epoch to come."""
-    now = 0 if view.epoch is None else view.epoch.id
+    """Return the ticket of a live member for a quorum to come."""
+    now = 0 if view.quorum is None else view.quorum.id
     for other, ticket in view.tickets.items():
         for holder, record in view.members.items():
             if other == holder == name and ticket.incarnation == record.incarnation and ticket.epoch > now:
@@ -44,7 +44,7 @@ def asks(view: View, name: str) -> Ticket | None:
 
 def twin(view: View, policy: Policy, now: float) -> Answer:
     """Apply the rules one after the other."""
-    seats = [] if view.epoch is None else list(view.epoch.seats)
+    seats = [] if view.quorum is None else list(view.quorum.seats)
     boxes = {s.replica_id: box(view, s) for s in seats}
     live = {
         s.replica_id
@@ -55,7 +55,7 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
     if not tickets:
         return "wait", None, None
     newest_then = max([s.version for s in seats], default=FRESH)
-    planned = view.epoch is not None and view.epoch.after > 0
+    planned = view.quorum is not None and view.quorum.after > 0
     old = [
         s.replica_id
         for s in seats
@@ -76,7 +76,7 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
     if len(old) >= policy.min_replicas:
         if any(tickets[r].shrink_only for r in old):
             new = []
-        if view.epoch is not None and view.epoch.restored:
+        if view.quorum is not None and view.quorum.restored:
             same = [tickets[r].version for r in old if tickets[r].version.step > 0]
             new = [r for r in new if tickets[r].version not in same]
     queue = old + new
@@ -113,7 +113,7 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
         enough = order[max(policy.min_replicas, 1) - 1]
         if now < enough + policy.gather_window:
             return "wait", enough + policy.gather_window, None
-    known = [0 if view.epoch is None else view.epoch.id]
+    known = [0 if view.quorum is None else view.quorum.id]
     for ticket in tickets.values():
         known += [ticket.version.epoch, ticket.epoch - 1]
     seating = tuple(Seat(r, tickets[r].incarnation, tickets[r].version) for r in chosen)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 import pytest
 
-from ftkit.core.model import Epoch, JobConfig, Record, Seat, Version
+from ftkit.core.model import JobConfig, Quorum, Record, Seat, Version
 from ftkit.etcd.client import Etcd, EtcdSettings
 
 DEADLINE_S = 30.0
@@ -40,16 +40,16 @@ def put(etcd: Etcd, job: str) -> Put:
 
 @pytest.fixture
 def training(put: Put) -> None:
-    """A job that trains with t0 and t1 in epoch 3."""
+    """A job that trains with t0 and t1 in quorum 3."""
     put("config", JobConfig(min_replicas=2, token="s3cret"))
     for name in ("t0", "t1"):
         put(f"members/{name}", Record(replica_id=name, incarnation="i", host="h", pid=7))
     for number in (1, 2, 3):
-        epoch = Epoch(
+        quorum = Quorum(
             id=number,
             seats=(Seat("t0", "i", Version(2, 40)), Seat("t1", "i", Version(2, 40))),
             time=time.time() - 60 + number,
             reason=f"reason {number}",
         )
-        put(f"timeline/{number:010d}", epoch)
-    put("epoch", epoch)
+        put(f"timeline/{number:010d}", quorum)
+    put("epoch", quorum)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftkit.core.model import Abort, Departed, Epoch, JobConfig, Policy, Record, Seat, Ticket, Version
+from ftkit.core.model import Abort, Departed, JobConfig, Policy, Quorum, Record, Seat, Ticket, Version
 from ftkit.dashboard import board as module
 from ftkit.dashboard.board import Board, Snapshot
 from ftkit.dashboard.text import clip
@@ -60,8 +60,8 @@ def seats(*names: str, behind: tuple[str, ...] = ()) -> tuple[Seat, ...]:
 
 
 def running(*names: str, **more: object) -> dict[str, object]:
-    epoch = Epoch(id=7, seats=seats(*names), time=4900.0, reason="joined: t1")
-    return {"epoch": epoch, **{f"members/{n}": record(n) for n in names}, **more}
+    quorum = Quorum(id=7, seats=seats(*names), time=4900.0, reason="joined: t1")
+    return {"epoch": quorum, **{f"members/{n}": record(n) for n in names}, **more}
 
 
 def states(snapshot: Snapshot) -> dict[str, str]:
@@ -71,8 +71,8 @@ def states(snapshot: Snapshot) -> dict[str, str]:
 def test_each_member_has_a_state() -> None:
     scene = Scene()
     names = ("t0", "t1", "t2", "t3", "t4")
-    epoch = Epoch(id=7, seats=seats(*names, behind=("t1",)), time=4900.0)
-    values = running(*names) | {"epoch": epoch, "members/t5": record("t5"), "members/t6": record("t6")}
+    quorum = Quorum(id=7, seats=seats(*names, behind=("t1",)), time=4900.0)
+    values = running(*names) | {"epoch": quorum, "members/t5": record("t5"), "members/t6": record("t6")}
     values["tickets/t6"] = Ticket(replica_id="t6", incarnation="i", epoch=8)
     values["tickets/t4"] = Ticket(replica_id="t4", incarnation="i", epoch=8, leaving=True)
     told = scene.list(values)
@@ -101,7 +101,7 @@ def test_who_has_just_come_is_no_spare() -> None:
     assert states(scene.put("tickets/t2", ticket))["t2"] == "waiting"
 
 
-def test_a_full_epoch_has_spares_at_once() -> None:
+def test_a_full_quorum_has_spares_at_once() -> None:
     ticket = Ticket(replica_id="t2", incarnation="i", epoch=8)
     told = Scene(max_replicas=2).list(
         {**running("t0", "t1"), "members/t2": record("t2"), "tickets/t2": ticket}
@@ -115,7 +115,7 @@ def test_the_reason_is_that_of_status_and_counts_on() -> None:
     scene.put("tickets/t0", Ticket(replica_id="t0", incarnation="i", epoch=8, version=Version(7, 60)))
     told = scene.put("abort", Abort(epoch=7, by="t0", why="reset"))
     assert told.state == "waiting"
-    assert "aborted by t0 (reset); waiting for t1 of epoch 7 to stop, 0.0 s of 60 s" in told.reason
+    assert "aborted by t0 (reset); waiting for t1 of quorum 7 to stop, 0.0 s of 60 s" in told.reason
     assert "30.0 s of 60 s" in scene.look(later=30.0).reason
 
 
@@ -131,8 +131,8 @@ def test_nothing_secret_leaves() -> None:
 
 
 def past(number: int, *names: str) -> Key:
-    epoch = Epoch(id=number, seats=seats(*names), time=4000.0 + number)
-    return Key(f"/ftkit/j/timeline/{number:010d}", msgspec.json.encode(epoch))
+    quorum = Quorum(id=number, seats=seats(*names), time=4000.0 + number)
+    return Key(f"/ftkit/j/timeline/{number:010d}", msgspec.json.encode(quorum))
 
 
 def test_the_past_comes_from_the_history_and_goes_on_with_the_changes() -> None:
@@ -140,7 +140,7 @@ def test_the_past_comes_from_the_history_and_goes_on_with_the_changes() -> None:
     told = scene.list(running("t0", "t1"), history=(past(5, "t0"), past(6, "t0", "t2")))
     assert [s.epoch for s in told.spans] == [5, 6, 7]
     assert [m.epoch for m in told.moments if m.event == "epoch"] == [5, 6, 7]
-    told = scene.put("epoch", Epoch(id=8, seats=seats("t0"), time=5000.0))
+    told = scene.put("epoch", Quorum(id=8, seats=seats("t0"), time=5000.0))
     assert [(s.epoch, s.members) for s in told.spans][-1] == (8, ("t0",))
     assert [m.epoch for m in told.moments if m.event == "epoch"] == [5, 6, 7, 8]
 
@@ -149,7 +149,7 @@ def test_what_went_by_in_a_gap_of_the_watch_is_told_once() -> None:
     scene = Scene()
     values = running("t0", "t1")
     scene.list(values, history=(past(6, "t0"),))
-    newest = scene.key("epoch", Epoch(id=10, seats=seats("t0"), time=5000.0))
+    newest = scene.key("epoch", Quorum(id=10, seats=seats("t0"), time=5000.0))
     wanted = scene.board.untold([newest])
     assert wanted == ("/ftkit/j/timeline/0000000008", "/ftkit/j/timeline/0000000011")
     history = [past(8, "t0"), past(9, "t0"), Key("/ftkit/j/timeline/0000000010", newest.value)]

@@ -47,7 +47,7 @@ def test_viewers_cost_etcd_nothing(etcd: Etcd, job: str, monkeypatch: pytest.Mon
     monkeypatch.setattr(etcd.channel, "call", counting)
     with Feed(etcd, job, Policy()) as feed:
         assert now(feed)
-        assert len(requests) == 2, "what is so, and the past epochs"
+        assert len(requests) == 2, "what is so, and the past quorums"
         for _ in range(200):
             assert now(feed)
         time.sleep(REST_S)

@@ -10,10 +10,10 @@ from ftkit.core.model import (
     Abort,
     Control,
     Departed,
-    Epoch,
     Finished,
     JobConfig,
     Policy,
+    Quorum,
     Record,
     Seat,
     Ticket,
@@ -29,19 +29,19 @@ def member(i: int, incarnation: str = "i") -> Record:
     return Record(replica_id=f"t{i}", incarnation=incarnation, host=f"h{i}", pid=100 + i)
 
 
-def seat(i: int, epoch: int = 6, step: int = 50) -> Seat:
-    return Seat(f"t{i}", "i", Version(epoch, step))
+def seat(i: int, quorum_id: int = 6, step: int = 50) -> Seat:
+    return Seat(f"t{i}", "i", Version(quorum_id, step))
 
 
 def figures(told: Mapping[str, dict[str, object]]) -> dict[str, Stats]:
-    """Return what members have published, a while after the epoch was formed."""
+    """Return what members have published, a while after the quorum was formed."""
     usual = {"incarnation": "i", "time": 4950.0}
     return {name: Stats(replica_id=name, **{**usual, **of_one}) for name, of_one in told.items()}  # type: ignore[arg-type]
 
 
-def job(members: list[Record], epoch: Epoch | None = None, **more: object) -> Job:
+def job(members: list[Record], quorum: Quorum | None = None, **more: object) -> Job:
     more["stats"] = figures(more.get("stats", {}))  # type: ignore[arg-type]
-    found = Job("j", config=JobConfig(min_replicas=2), epoch=epoch, **more)  # type: ignore[arg-type]
+    found = Job("j", config=JobConfig(min_replicas=2), quorum=quorum, **more)  # type: ignore[arg-type]
     found.members = {m.replica_id: m for m in members}
     return found
 
@@ -50,22 +50,22 @@ def describe(found: Job, now: float = 1000.0, dater: Dater | None = None) -> Rep
     return report(found, Policy(), now=now, wall=5000.0, dater=dater)
 
 
-EPOCH = Epoch(id=7, seats=(seat(0), seat(1)), time=4900.0, reason="joined: t1")
+QUORUM = Quorum(id=7, seats=(seat(0), seat(1)), time=4900.0, reason="joined: t1")
 
 
 def test_a_job_at_work_is_training() -> None:
-    found = job([member(0), member(1)], EPOCH, stats={"t0": {"step": 61, "epoch": 7, "steps_per_s": 2.5}})
+    found = job([member(0), member(1)], QUORUM, stats={"t0": {"step": 61, "epoch": 7, "steps_per_s": 2.5}})
     told = describe(found)
     assert (told.state, told.epoch, told.step, told.epoch_age_s) == ("training", 7, 61, 100.0)
     assert [(m.replica_id, m.rank, m.step) for m in told.members] == [("t0", 0, 61), ("t1", 1, 61)]
 
 
-def test_an_epoch_has_one_step_and_all_figures_say_how_old_they_are() -> None:
+def test_a_quorum_has_one_step_and_all_figures_say_how_old_they_are() -> None:
     """Members publish their figures at different times, but take each step together."""
     steps = {"t0": (1006, 4991.0), "t1": (933, 4984.0), "t2": (1015, 4992.0)}
     stats = {name: {"step": step, "epoch": 7, "time": time} for name, (step, time) in steps.items()}
-    epoch = Epoch(id=7, seats=(seat(0), seat(1), seat(2)), time=4900.0)
-    told = describe(job([member(i) for i in range(3)], epoch, stats=stats))
+    quorum = Quorum(id=7, seats=(seat(0), seat(1), seat(2)), time=4900.0)
+    told = describe(job([member(i) for i in range(3)], quorum, stats=stats))
     assert (told.step, [m.step for m in told.members]) == (1015, [1015] * 3)
     text = render(told).splitlines()
     assert text[0].endswith("step 1015 (8.0 s ago)")
@@ -74,9 +74,9 @@ def test_an_epoch_has_one_step_and_all_figures_say_how_old_they_are() -> None:
 
 def test_who_has_yet_to_heal_is_at_no_step() -> None:
     """At step 0, as it says itself, it will never be."""
-    epoch = Epoch(id=7, seats=(seat(0), seat(1, 0, 0)), time=4900.0)
+    quorum = Quorum(id=7, seats=(seat(0), seat(1, 0, 0)), time=4900.0)
     stats = {"t0": {"step": 61, "epoch": 7}, "t1": {"step": 0, "phase": "healing", "time": 4990.0}}
-    found = job([member(0), member(1)], epoch, stats=stats)
+    found = job([member(0), member(1)], quorum, stats=stats)
     assert [m.step for m in describe(found).members] == [61, None]
     found.stats |= figures({"t1": {"step": 61, "epoch": 7, "phase": "compute", "time": 4999.0}})
     assert [m.step for m in describe(found).members] == [61, 61]
@@ -84,7 +84,7 @@ def test_who_has_yet_to_heal_is_at_no_step() -> None:
 
 def test_a_spare_is_called_a_spare() -> None:
     ticket = Ticket(replica_id="t2", incarnation="i", epoch=8)
-    found = job([member(0), member(1), member(2)], EPOCH, tickets={"t2": ticket})
+    found = job([member(0), member(1), member(2)], QUORUM, tickets={"t2": ticket})
     found.config = JobConfig(min_replicas=1, max_replicas=2)
     told = describe(found).members[2]
     assert (told.spare, told.step, told.note) == (True, None, "spare: takes the next place that is free")
@@ -93,34 +93,34 @@ def test_a_spare_is_called_a_spare() -> None:
 def test_ranks_inside_a_group_are_shown_where_there_are_several() -> None:
     several = msgspec.structs.replace(member(0), transports=("h:1", "h:2"))
     behind = "the others have waited 12 s for rank 1 (compute)"
-    told = describe(job([several, member(1)], EPOCH, stats={"t0": {"behind": behind}}))
+    told = describe(job([several, member(1)], QUORUM, stats={"t0": {"behind": behind}}))
     lines = render(told).splitlines()
     assert lines[3].split()[:4] == ["rank", "replica", "ranks", "step"]
     assert lines[4].split()[:4] == ["0", "t0", "2", "50"]
     assert lines[4].endswith(behind)
-    assert "ranks" not in render(describe(job([member(0), member(1)], EPOCH)))
+    assert "ranks" not in render(describe(job([member(0), member(1)], QUORUM)))
 
 
 def test_local_training_is_shown_in_rounds_and_inner_steps() -> None:
     stats = {"t0": {"step": 12, "epoch": 7, "inner_steps": 1240, "inner_steps_per_s": 45.25}}
-    epoch = Epoch(id=7, seats=(seat(0, 6, 11), seat(1, 6, 11)))
-    told = render(describe(job([member(0), member(1)], epoch, stats=stats))).splitlines()
+    quorum = Quorum(id=7, seats=(seat(0, 6, 11), seat(1, 6, 11)))
+    told = render(describe(job([member(0), member(1)], quorum, stats=stats))).splitlines()
     assert told[0].endswith("round 12 (50 s ago)")
     assert told[3].split()[:6] == ["rank", "replica", "round", "inner", "steps", "inner/s"]
     assert told[4].split()[:5] == ["0", "t0", "12", "1240", "45.25"]
 
 
-def test_figures_from_before_the_epoch_do_not_turn_the_clock_back() -> None:
+def test_figures_from_before_the_quorum_do_not_turn_the_clock_back() -> None:
     old = {"epoch": 5, "step": 44, "phase": "waiting", "time": 4899.0}
-    told = describe(job([member(0), member(1)], EPOCH, stats={"t0": old})).members[0]
+    told = describe(job([member(0), member(1)], QUORUM, stats={"t0": old})).members[0]
     assert (told.step, told.phase) == (50, "")
 
 
 def test_a_newcomer_does_not_stop_the_training() -> None:
     ticket = Ticket(replica_id="t2", incarnation="i", epoch=8)
-    told = describe(job([member(0), member(1), member(2)], EPOCH, tickets={"t2": ticket}))
+    told = describe(job([member(0), member(1), member(2)], QUORUM, tickets={"t2": ticket}))
     assert told.state == "training"
-    assert told.members[2].note == "asks for epoch 8 with version 0-0"
+    assert told.members[2].note == "asks for quorum 8 with version 0-0"
 
 
 def test_no_quorum_comes_with_the_reason_that_the_proposers_have() -> None:
@@ -133,25 +133,25 @@ def test_no_quorum_comes_with_the_reason_that_the_proposers_have() -> None:
 def test_who_holds_the_others_up_is_named() -> None:
     ticket = Ticket(replica_id="t0", incarnation="i", epoch=8, version=Version(7, 60))
     told = describe(
-        job([member(0), member(1)], EPOCH, tickets={"t0": ticket}, abort=Abort(epoch=7, by="t0", why="x"))
+        job([member(0), member(1)], QUORUM, tickets={"t0": ticket}, abort=Abort(epoch=7, by="t0", why="x"))
     )
     assert told.state == "waiting"
     assert "aborted by t0 (x)" in told.reason
-    assert "waiting for t1 of epoch 7 to stop" in told.reason
+    assert "waiting for t1 of quorum 7 to stop" in told.reason
 
 
 def test_looking_again_knows_how_long_it_has_been_waited() -> None:
     ticket = Ticket(replica_id="t0", incarnation="i", epoch=8)
-    found, dater = job([member(0), member(1)], EPOCH, tickets={"t0": ticket}), Dater()
+    found, dater = job([member(0), member(1)], QUORUM, tickets={"t0": ticket}), Dater()
     describe(found, 1000.0, dater)
     assert "30.1 s of 60 s" in describe(found, 1030.0, dater).reason
 
 
-def test_an_epoch_that_may_form_says_of_whom() -> None:
+def test_a_quorum_that_may_form_says_of_whom() -> None:
     tickets = {f"t{i}": Ticket(replica_id=f"t{i}", incarnation="i", epoch=1) for i in (0, 1)}
     told = describe(job([member(0), member(1)], tickets=tickets))
     assert told.state == "forming"
-    assert "epoch 1 may form of t0, t1" in told.reason
+    assert "quorum 1 may form of t0, t1" in told.reason
 
 
 def test_the_dead_are_told_from_the_disappeared() -> None:
@@ -159,7 +159,7 @@ def test_the_dead_are_told_from_the_disappeared() -> None:
     gone = {
         "t0": Departed(replica_id="t0", incarnation="i", how="SIGKILL", host="h0", version=Version(7, 60))
     }
-    told = describe(job([], EPOCH, departed=gone))
+    told = describe(job([], QUORUM, departed=gone))
     assert told.state == "empty"
     assert [m.note for m in told.members] == ["gone: SIGKILL", "gone without proof of death (lease ran out)"]
     assert told.departed == ("t0: SIGKILL on h0 at version 7-60",)
@@ -173,13 +173,13 @@ def test_a_job_that_has_finished_says_so_and_at_which_step() -> None:
     }
     stats = {"t0": {"step": 61, "epoch": 7, "time": 4990.0}}
     end = Finished(version=Version(7, 90), by="t0")
-    told = describe(job([], EPOCH, departed=left, stats=stats, finished=end))
+    told = describe(job([], QUORUM, departed=left, stats=stats, finished=end))
     assert (told.state, told.step) == ("empty", 90)
     assert told.reason == "training has finished at step 90; no replica group is running"
 
 
-def test_a_new_incarnation_is_not_the_member_of_the_epoch() -> None:
-    told = describe(job([member(0), member(1, "new")], EPOCH))
+def test_a_new_incarnation_is_not_the_member_of_the_quorum() -> None:
+    told = describe(job([member(0), member(1, "new")], QUORUM))
     assert [(m.replica_id, m.rank, m.live) for m in told.members] == [
         ("t0", 0, True),
         ("t1", 1, False),
@@ -190,11 +190,11 @@ def test_a_new_incarnation_is_not_the_member_of_the_epoch() -> None:
 
 
 def test_who_heals_from_whom_is_shown_until_it_is_done() -> None:
-    epoch = Epoch(id=7, seats=(seat(0), seat(1, 0, 0), seat(2)))
-    found = job([member(i) for i in range(3)], epoch)
+    quorum = Quorum(id=7, seats=(seat(0), seat(1, 0, 0), seat(2)))
+    found = job([member(i) for i in range(3)], quorum)
     assert describe(found).members[1].heals_from == ("t0", "t2")
     found.stats = figures({"t1": {"step": 50, "epoch": 5}})
-    assert describe(found).members[1].heals_from == ("t0", "t2"), "the figures are from before the epoch"
+    assert describe(found).members[1].heals_from == ("t0", "t2"), "the figures are from before the quorum"
     found.stats = figures({"t1": {"step": 51, "epoch": 7}})
     assert describe(found).members[1].heals_from == ()
     found.stats = figures({"t1": {"phase": "healing"}})
@@ -218,7 +218,7 @@ def test_requests_and_broken_keys_are_shown() -> None:
 
 
 def test_figures_of_an_earlier_incarnation_are_not_shown() -> None:
-    found = job([member(0), member(1)], EPOCH, stats={"t0": {"step": 61, "incarnation": "old"}})
+    found = job([member(0), member(1)], QUORUM, stats={"t0": {"step": 61, "incarnation": "old"}})
     assert describe(found).members[0].step == 50
 
 

@@ -31,7 +31,7 @@ def test_it_shows_members_reason_and_events() -> None:
     text = "\n".join(drawn(scene))
     for part in (
         "job j",
-        "epoch 7",
+        "quorum 7",
         "suspect",
         "2.50",
         "h:7",
@@ -53,7 +53,7 @@ def test_it_fits_into_the_terminal(height: int) -> None:
     assert any("more" in line for line in lines)
 
 
-def test_an_epoch_of_a_strange_time_is_shown() -> None:
+def test_a_quorum_of_a_strange_time_is_shown() -> None:
     board = Board("j", Policy())
     board.listed([Key("/ftkit/j/epoch", b'{"id": 1, "seats": [], "time": 1e300}')], (), 1.0)
     Console(file=io.StringIO(), width=80).print(screen(board.snapshot(1.0, 1.0), 1.0, 30))

@@ -50,8 +50,8 @@ class SlowEnd:
 
 def main() -> None:
     group = BusyGloo()
-    for epoch in range(2):  # the second one frees what is left of the first
-        group.configure("127.0.0.1:1", str(epoch), 0, 1, timeout_s=30)
+    for quorum_id in range(2):  # the second one frees what is left of the first
+        group.configure("127.0.0.1:1", str(quorum_id), 0, 1, timeout_s=30)
     group.close()
     sys.modules["slow end"] = SlowEnd()
     print("done")

@@ -84,8 +84,8 @@ class Member:
 
     def changes(self, name: str, num: int, **where: Any) -> None:
         """Form groups anew without an abort, as members do that have agreed to change."""
-        for epoch in range(num):
-            self.configure(name, prefix=f"changes/{epoch}", **where)
+        for quorum_id in range(num):
+            self.configure(name, prefix=f"changes/{quorum_id}", **where)
             assert self.sum(name) == where["size"]
 
     def scribbled_on_after_abort(self, name: str) -> bool:
@@ -102,9 +102,9 @@ class Member:
         error = self.group(name).errored()
         return "" if error is None else type(error).__name__
 
-    def epochs(self, store: str, rank: int, size: int, first: int, num: int) -> None:
-        for epoch in range(first, first + num):
-            self.configure("many", store=store, prefix=f"many/{epoch}", rank=rank, size=size)
+    def quorums(self, store: str, rank: int, size: int, first: int, num: int) -> None:
+        for quorum_id in range(first, first + num):
+            self.configure("many", store=store, prefix=f"many/{quorum_id}", rank=rank, size=size)
             assert self.sum("many", 2) == 2 * size
             self.part("many", rank)
             self.abort("many")
@@ -139,8 +139,8 @@ class Member:
         thread = threading.Thread(target=serve_ourselves)
         thread.start()
         try:
-            for epoch in range(20):
-                self.configure(name, prefix=f"churn/{epoch}", **where)
+            for quorum_id in range(20):
+                self.configure(name, prefix=f"churn/{quorum_id}", **where)
                 self.sum(name)
                 self.part(name, where["rank"])
                 self.abort(name)
@@ -164,19 +164,19 @@ class Member:
             self.group(name).abort("a member is gone")
             longest = max(longest, time.monotonic() - start)
 
-        for epoch in range(num):
-            dice = random.Random(epoch)
+        for quorum_id in range(num):
+            dice = random.Random(quorum_id)
             leaver, after, numel = (
                 dice.randrange(where["size"]),
                 dice.randrange(1, 8),
                 dice.choice([36, 5000, 200000]),
             )
-            self.configure(name, prefix=f"{folder}/{epoch}", rank=rank, **where)
-            group, sign = self.group(name), Path(folder, str(epoch))
+            self.configure(name, prefix=f"{folder}/{quorum_id}", rank=rank, **where)
+            group, sign = self.group(name), Path(folder, str(quorum_id))
             reader = threading.Thread(target=abort_when_told, args=(sign,))
             reader.start()
             for step in itertools.count():
-                works = [group.allreduce(torch.ones(numel)) for _ in range(1 + epoch % 3)]
+                works = [group.allreduce(torch.ones(numel)) for _ in range(1 + quorum_id % 3)]
                 if rank == leaver and step == after:
                     break
                 try:

@@ -238,13 +238,13 @@ def test_strangers_that_say_nothing_hold_up_nobody(store: RendezvousStore, make:
 
 
 @pytest.mark.slow
-def test_sockets_stay_flat_over_many_epochs(store: RendezvousStore, make: Make) -> None:
+def test_sockets_stay_flat_over_many_quorums(store: RendezvousStore, make: Make) -> None:
     boxes = make(3, 10)
     form(store, boxes, "first")
     before = len(os.listdir("/proc/self/fd")), threading.active_count()
-    for epoch in range(300):
+    for quorum_id in range(300):
         last, boxes = boxes, make(3, 10)
-        form(store, boxes, f"e{epoch}")
+        form(store, boxes, f"e{quorum_id}")
         for box in last:
             box.close()
     # The store closes its ends of the last connections when it has read that they are over.

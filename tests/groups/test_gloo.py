@@ -218,7 +218,7 @@ def test_abort_ends_though_gloo_cannot_read_on(peers: Peers, store: RendezvousSt
 
 
 def test_what_has_been_reduced_is_let_go(store: RendezvousStore) -> None:
-    """Who asks for futures must not keep the tensors of all steps until the epoch ends."""
+    """Who asks for futures must not keep the tensors of all steps until the quorum ends."""
     with ProcessGroupGloo() as one, ProcessGroupGloo() as other:
         place = {"store": store.address, "prefix": "p", "size": 2, "timeout_s": 10}
         thread = threading.Thread(target=one.configure, kwargs=place | {"rank": 0})
@@ -451,14 +451,14 @@ def test_a_forked_child_cannot_harm_its_parents_group(peers: Peers, store: Rende
 
 
 @pytest.mark.slow
-def test_many_epochs_leave_nothing_behind(peers: Peers) -> None:
-    """Membership changes for weeks on end; a leak of one thread per epoch would end the job."""
+def test_many_quorums_leave_nothing_behind(peers: Peers) -> None:
+    """Membership changes for weeks on end; a leak of one thread per quorum would end the job."""
     members = peers(2)
     address = members[0].ask("host")
 
     def run(first: int, num: int) -> None:
         answers = [
-            peer.tell("epochs", store=address, rank=rank, size=2, first=first, num=num)
+            peer.tell("quorums", store=address, rank=rank, size=2, first=first, num=num)
             for rank, peer in enumerate(members)
         ]
         for answer in answers:

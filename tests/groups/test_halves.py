@@ -36,7 +36,7 @@ class Slow(HalvedWork):
 
 
 def test_nothing_is_written_after_an_abort() -> None:
-    """By then the tensor holds this replica's own gradients again, for the next epoch."""
+    """By then the tensor holds this replica's own gradients again, for the next quorum."""
 
     def abort_first(group: ProcessGroupGloo) -> float:
         work = Slow(group, tensor := torch.zeros(1))

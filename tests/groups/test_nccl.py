@@ -35,13 +35,13 @@ class Pair:
 
     def __init__(self, timeout_s: float) -> None:
         self._store = RendezvousStore()
-        self._epoch = 0
+        self._quorum = 0
         with nccl_stand_in.a_gpu():
             self.groups = [ProcessGroupNCCL(timeout_s=timeout_s, device="cpu") for _ in range(2)]
 
     def meet(self) -> None:
-        self._epoch += 1
-        where = (self._store.address, f"epoch/{self._epoch}")
+        self._quorum += 1
+        where = (self._store.address, f"epoch/{self._quorum}")
         threads = [
             threading.Thread(target=group.configure, args=(*where, rank, 2), kwargs={"timeout_s": 20})
             for rank, group in enumerate(self.groups)
@@ -118,7 +118,7 @@ def test_the_members_meet_again_after_an_abort(pair: Pair) -> None:
         for group in pair.groups:
             group.allreduce(torch.ones(3))
         for group in pair.groups:
-            group.abort("the epoch is over")
+            group.abort("the quorum is over")
         pair.meet()
     tensors = [torch.ones(3), torch.ones(3)]
     works = [group.allreduce(tensor) for group, tensor in zip(pair.groups, tensors, strict=True)]

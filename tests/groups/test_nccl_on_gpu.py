@@ -37,12 +37,12 @@ def run(tmp_path: Path) -> Iterator[Any]:
 
 class Member:
     def __init__(self, rank: int, store: str, folder: Path) -> None:
-        self.rank, self._store, self._folder, self._epoch = rank, store, folder, 0
+        self.rank, self._store, self._folder, self._quorum = rank, store, folder, 0
         self.group = nccl.ProcessGroupNCCL(timeout_s=30, device="cuda")
 
     def meet(self, size: int) -> None:
-        self._epoch += 1
-        self.group.configure(self._store, f"epoch/{self._epoch}", self.rank, size, timeout_s=30)
+        self._quorum += 1
+        self.group.configure(self._store, f"epoch/{self._quorum}", self.rank, size, timeout_s=30)
 
     def count(self) -> float:
         one = torch.ones(2**16, device="cuda")
@@ -102,7 +102,7 @@ def many_steps(member: Member) -> None:
     wait_until(lambda: torch.cuda.memory_allocated() - before < 2**20)
 
 
-def test_steps_and_epochs_keep_no_memory(run: Any) -> None:
+def test_steps_and_quorums_keep_no_memory(run: Any) -> None:
     assert all(run(many_steps))
 
 

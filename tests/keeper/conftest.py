@@ -73,8 +73,8 @@ class Rank:
             if report["kind"] == kind and all(value.get(k) == v for k, v in like.items()):
                 return report
 
-    def epoch(self, timeout_s: float = 15.0) -> dict[str, Any]:
-        return self.wait("Offer", timeout_s)["value"]["epoch"]
+    def quorum(self, timeout_s: float = 15.0) -> dict[str, Any]:
+        return self.wait("Offer", timeout_s)["value"]["quorum"]
 
     def keeper_pid(self) -> int:
         self.do("keeper")
@@ -143,14 +143,14 @@ class World:
         return self.get(self.keys.member_of(name))
 
     def train(self, *names: str, **settings: Any) -> list[Rank]:
-        """Start groups and bring them into one epoch."""
+        """Start groups and bring them into one quorum."""
         ranks = [self.start(n, **settings) for n in names]
         for r in ranks:
             r.wait("Welcome")
         for r in ranks:
             r.do("want", [0, 0], "")
         for r in ranks:
-            assert [s[0] for s in r.epoch()["seats"]] == sorted(names)
+            assert [s[0] for s in r.quorum()["seats"]] == sorted(names)
         return ranks
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Abort, Departed, Epoch, Record, Seat, Ticket
+from ftkit.core.model import FRESH, Abort, Departed, Quorum, Record, Seat, Ticket
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.lease import LeaseKeeper
@@ -50,8 +50,8 @@ class Scene:
     def fail(self, error: Exception) -> None:
         raise error
 
-    def wish(self, epoch: int, occasion: int = 0) -> ev.Hold:
-        return ev.Hold(RECORD, Ticket(replica_id="a", incarnation="1", epoch=epoch), occasion)
+    def wish(self, quorum_id: int, occasion: int = 0) -> ev.Hold:
+        return ev.Hold(RECORD, Ticket(replica_id="a", incarnation="1", epoch=quorum_id), occasion)
 
     def revision(self) -> int:
         kv = self.etcd.get(self.keys.ticket_of("a"))
@@ -115,24 +115,26 @@ def test_a_death_is_told_by_one_transaction_and_no_read(scene: Scene, monkeypatc
 
 
 @pytest.mark.parametrize("is_seen", [False, True])
-@pytest.mark.parametrize("epoch", [4, 5, 6])
-def test_an_abort_replaces_only_an_older_one_though_the_watch_lags(scene: Scene, epoch: int, is_seen: bool):
-    other = Abort(epoch=epoch, by="b", why="")
+@pytest.mark.parametrize("quorum_id", [4, 5, 6])
+def test_an_abort_replaces_only_an_older_one_though_the_watch_lags(
+    scene: Scene, quorum_id: int, is_seen: bool
+):
+    other = Abort(epoch=quorum_id, by="b", why="")
     change = ev.Changed("abort", "", other, scene.etcd.put(scene.keys.abort, encode(other)))
     scene.writer.note(ev.Listed("abort", (change,) if is_seen else ()))
     scene.writer.submit(ev.Depart(DEPARTED, ABORT))
     scene.etcd.let.release(10)
     wait_until(lambda: ev.Vanished() in scene.told)
-    assert scene.etcd.get(scene.keys.abort).value == encode(ABORT if epoch < ABORT.epoch else other)
+    assert scene.etcd.get(scene.keys.abort).value == encode(ABORT if quorum_id < ABORT.epoch else other)
     assert scene.etcd.get(scene.keys.departed_of("a")).value == encode(DEPARTED)
 
 
 @pytest.mark.parametrize("members", [3, 7000])
-def test_an_epoch_and_its_copy_are_one_write_unless_etcd_would_refuse_that(scene: Scene, members: int):
+def test_a_quorum_and_its_copy_are_one_write_unless_etcd_would_refuse_that(scene: Scene, members: int):
     seats = tuple(Seat(f"{number:064}", "1" * 32, FRESH) for number in range(members))
-    scene.writer.submit(ev.PutEpoch(Epoch(id=1, seats=seats), 0))
+    scene.writer.submit(ev.PutQuorum(Quorum(id=1, seats=seats), 0))
     scene.etcd.let.release(10)
     wait_until(lambda: scene.etcd.get(scene.keys.timeline_of(1)))
-    epoch, copy = scene.etcd.get(scene.keys.epoch), scene.etcd.get(scene.keys.timeline_of(1))
-    assert copy.value == epoch.value
-    assert (copy.mod_revision == epoch.mod_revision) == (2 * len(epoch.value) < 1_500_000)
+    quorum, copy = scene.etcd.get(scene.keys.quorum), scene.etcd.get(scene.keys.timeline_of(1))
+    assert copy.value == quorum.value
+    assert (copy.mod_revision == quorum.mod_revision) == (2 * len(quorum.value) < 1_500_000)

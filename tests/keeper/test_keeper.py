@@ -26,10 +26,10 @@ def test_a_group_joins_trains_and_leaves(world: World):
     record = world.member("a")
     assert record["pid"] == a.process.pid
     assert record["transports"] == ["127.0.0.1:7000"]
-    epoch = world.get(world.keys.epoch)
-    assert epoch["id"] == 1
-    assert epoch["time"] > 1e9, "the pure core has no clock; the keeper stamps the epoch"
-    wait_until(lambda: world.get(world.keys.timeline_of(1)) == epoch)
+    quorum = world.get(world.keys.quorum)
+    assert quorum["id"] == 1
+    assert quorum["time"] > 1e9, "the pure core has no clock; the keeper stamps the quorum"
+    wait_until(lambda: world.get(world.keys.timeline_of(1)) == quorum)
     a.do("mark", 4, 0)
     wait_until(lambda: (world.get(world.keys.stats_of("a")) or {}).get("phase") == "compute")
     a.do("goodbye", False)
@@ -74,7 +74,7 @@ def test_the_death_of_a_trainer_is_proven_at_once(world: World):
     a, b, c = world.train("a", "b", "c")
     killed = time.monotonic()
     c.kill()
-    news = [r.wait("AbortWork", epoch=1) for r in (a, b)]
+    news = [r.wait("AbortWork", quorum_id=1) for r in (a, b)]
     assert max(n["at"] for n in news) - killed < 1.0
     assert "SIGKILL" in news[0]["value"]["why"]
     proof = world.get(world.keys.departed_of("c"))
@@ -83,7 +83,7 @@ def test_the_death_of_a_trainer_is_proven_at_once(world: World):
     assert world.get(world.keys.abort)["epoch"] == 1
     for r in (a, b):
         r.do("want", [1, 7], "peer died")
-    assert [r.epoch()["id"] for r in (a, b)] == [2, 2]
+    assert [r.quorum()["id"] for r in (a, b)] == [2, 2]
 
 
 @pytest.mark.slow
@@ -107,7 +107,7 @@ def test_forked_children_do_not_hide_their_trainers_death(world: World):
 
 @pytest.mark.slow
 def test_training_goes_on_when_a_keeper_dies(world: World):
-    """The ranks start another one, which takes the record over: no abort, no new epoch."""
+    """The ranks start another one, which takes the record over: no abort, no new quorum."""
     a, b = world.train("a", "b")
     first = b.keeper_pid()
     os.kill(first, signal.SIGKILL)
@@ -115,10 +115,10 @@ def test_training_goes_on_when_a_keeper_dies(world: World):
     b.wait("Welcome")
     lease = world.etcd.get(world.keys.member_of("b")).lease
     assert wait_until(lambda: world.etcd.keep_alive(lease) > 0)
-    assert world.get(world.keys.epoch)["id"] == 1
-    # The new keeper knows what its ranks run in: it notices the end of that epoch.
+    assert world.get(world.keys.quorum)["id"] == 1
+    # The new keeper knows what its ranks run in: it notices the end of that quorum.
     a.kill()
-    b.wait("AbortWork", epoch=1)
+    b.wait("AbortWork", quorum_id=1)
     assert not [r for r in b.seen if r["kind"] == "lost"]
     assert alive(second)
 
@@ -138,7 +138,7 @@ def test_a_wish_is_not_lost_with_the_keeper_that_heard_it(world: World):
     os.kill(b.keeper_pid(), signal.SIGKILL)
     b.do("want", [1, 3], "")
     a.do("want", [1, 3], "")
-    assert a.epoch()["seats"] == b.epoch()["seats"]
+    assert a.quorum()["seats"] == b.quorum()["seats"]
 
 
 @pytest.mark.slow
@@ -257,7 +257,7 @@ def test_a_group_of_several_ranks_is_one_member(world: World):
     assert "waiting for rank 1 of this replica group" in reasons
     first.do("want", [0, 0], "")
     second.do("want", [0, 0], "")
-    assert first.epoch() == second.epoch()
+    assert first.quorum() == second.quorum()
     second.kill()
     refusal = first.wait("Refused")["value"]
     assert "rank 1: SIGKILL" in refusal["message"]
@@ -270,11 +270,11 @@ def test_a_frozen_trainer_steps_aside_and_comes_back(world: World):
     """Others must not wait for a process under a debugger; it must find its way back by itself."""
     a, b = world.train("a", "b", freeze_grace=0.5)
     b.kill(signal.SIGSTOP)
-    why = a.wait("AbortWork", epoch=1)["value"]["why"]
+    why = a.wait("AbortWork", quorum_id=1)["value"]["why"]
     assert "frozen" in why
     wait_until(lambda: world.member("b") is None)
     b.kill(signal.SIGCONT)
-    b.wait("AbortWork", epoch=1)
+    b.wait("AbortWork", quorum_id=1)
     wait_until(lambda: world.member("b") is not None)
 
 
@@ -282,7 +282,7 @@ def test_a_frozen_trainer_steps_aside_and_comes_back(world: World):
 def test_a_hung_trainer_departs_and_is_killed(world: World):
     a, b = world.train("a", "b", progress_timeout=0.6)
     b.do("mark", 4, 0)
-    why = a.wait("AbortWork", epoch=1)["value"]["why"]
+    why = a.wait("AbortWork", quorum_id=1)["value"]["why"]
     assert "hung" in why
     assert b.process.wait(5) == -signal.SIGKILL
 
@@ -307,7 +307,7 @@ def test_an_operator_can_drain_and_evict(world: World):
     # One that does not react to being evicted is ended by force.
     world.etcd.put(world.keys.control_of("evict", "b"), b'{"what":"evict","replica_id":"b"}')
     b.wait("Leave", what="evict")
-    a.wait("AbortWork", epoch=1)
+    a.wait("AbortWork", quorum_id=1)
     assert b.process.wait(5) == -signal.SIGKILL
     assert world.get(world.keys.departed_of("b"))["how"] == "evicted"
 
@@ -337,14 +337,14 @@ def test_signals_to_the_terminals_processes_do_not_reach_the_keeper(world: World
 
 
 @pytest.mark.slow
-def test_only_a_thousand_epochs_of_history_are_kept(world: World):
+def test_only_a_thousand_quorums_of_history_are_kept(world: World):
     for i in (1, 2, 500, 1501):
         world.etcd.put(world.keys.timeline_of(i), b"{}")
-    world.etcd.put(world.keys.epoch, b'{"id": 1600, "seats": []}')  # else etcd has lost it: numbered by time
+    world.etcd.put(world.keys.quorum, b'{"id": 1600, "seats": []}')  # else etcd has lost it: numbered by time
     a = world.start("a")
     a.wait("Welcome")
     a.do("want", [1600, 5], "")
-    assert a.epoch()["id"] == 1601
+    assert a.quorum()["id"] == 1601
     kvs = wait_until(lambda: len(k := world.etcd.list(world.keys.timeline)[0]) == 2 and k)
     assert [kv.key for kv in kvs] == [world.keys.timeline_of(i) for i in (1501, 1601)]
 
@@ -366,7 +366,7 @@ def test_a_lost_machine_is_a_suspect_when_its_lease_has_run_out(world: World):
     os.kill(keeper, signal.SIGSTOP)
     b.kill()
     os.kill(keeper, signal.SIGKILL)
-    assert a.wait("Suspects", epoch=1)["value"]["names"] == ["b"]
+    assert a.wait("Suspects", quorum_id=1)["value"]["names"] == ["b"]
     assert world.get(world.keys.departed_of("b")) is None
     assert not [r for r in a.seen if r["kind"] == "AbortWork"]
 
@@ -381,9 +381,9 @@ def test_members_live_on_while_their_tokens_run_out(auth_server: EtcdServer, job
             a.wait("Heartbeat")
         assert world.etcd.get(world.keys.member_of("b")).lease == lease, "it was never lost"
         b.kill()
-        a.wait("AbortWork", epoch=1)
+        a.wait("AbortWork", quorum_id=1)
         a.do("want", [1, 4], "peer died")
-        assert a.epoch()["id"] == 2
+        assert a.quorum()["id"] == 2
 
 
 @pytest.mark.slow
@@ -403,13 +403,13 @@ def test_a_whole_group_that_stood_still_finds_its_way_back(world: World):
         os.kill(pid, signal.SIGSTOP)
     wait_until(lambda: world.member("b") is None)
     a.do("want", [1, 5], "b is gone")
-    assert [s[0] for s in a.epoch()["seats"]] == ["a"]
+    assert [s[0] for s in a.quorum()["seats"]] == ["a"]
     for pid in (keeper, b.process.pid):
         os.kill(pid, signal.SIGCONT)
-    b.wait("AbortWork", epoch=1)
+    b.wait("AbortWork", quorum_id=1)
     b.do("want", [1, 5], "aborted")
     a.do("entered", 2, [2, 6])
-    assert [s[0] for s in b.epoch()["seats"]] == ["a", "b"]
+    assert [s[0] for s in b.quorum()["seats"]] == ["a", "b"]
 
 
 @pytest.mark.slow

@@ -58,14 +58,14 @@ def test_a_restart_of_etcd_disturbs_nobody(own_world: World, own_etcd: EtcdServe
     mark(a, b)
     fresh_contact(a)
     fresh_contact(b)
-    assert own_world.get(own_world.keys.epoch)["id"] == 1
+    assert own_world.get(own_world.keys.quorum)["id"] == 1
     undisturbed(a, b)
     c = own_world.start("c")
     c.wait("Welcome")
     c.do("want", [0, 0], "")
     for r in (a, b):
         r.do("entered", 1, [1, 1])
-    assert [[s[0] for s in r.epoch()["seats"]] for r in (a, b, c)] == 3 * [["a", "b", "c"]]
+    assert [[s[0] for s in r.quorum()["seats"]] for r in (a, b, c)] == 3 * [["a", "b", "c"]]
 
 
 @pytest.mark.slow
@@ -86,7 +86,7 @@ def test_an_etcd_frozen_for_longer_than_the_leases_live_costs_no_step(own_world:
     for r in (a, b, c):
         fresh_contact(r)
     undisturbed(a, b, c)
-    assert own_world.get(own_world.keys.epoch)["id"] == 1
+    assert own_world.get(own_world.keys.quorum)["id"] == 1
     assert leases.isdisjoint(own_world.etcd.get(own_world.keys.member_of(n)).lease for n in "abc")
 
 
@@ -94,20 +94,20 @@ def test_an_etcd_frozen_for_longer_than_the_leases_live_costs_no_step(own_world:
 def test_a_wiped_etcd_is_filled_again(own_world: World, own_etcd: EtcdServer):
     """I8: the data is gone; what the members know is put back, and training goes on."""
     a, b = own_world.train("a", "b")
-    before = own_world.get(own_world.keys.epoch)
+    before = own_world.get(own_world.keys.quorum)
     config = own_world.get(own_world.keys.config)
     mark(a, b)
     own_etcd.wipe()
     own_etcd.start()
-    wait_until(lambda: own_world.get(own_world.keys.epoch) == before)
+    wait_until(lambda: own_world.get(own_world.keys.quorum) == before)
     wait_until(lambda: own_world.member("a") and own_world.member("b"))
     wait_until(lambda: own_world.get(own_world.keys.config) == config)
     undisturbed(a, b)
-    # And it works on: a death is noticed, the next epoch follows.
+    # And it works on: a death is noticed, the next quorum follows.
     b.kill()
-    a.wait("AbortWork", epoch=1)
+    a.wait("AbortWork", quorum_id=1)
     a.do("want", [1, 9], "peer died")
-    assert a.epoch()["id"] > 1  # by the time, if a keeper has seen that etcd had lost epochs (I9)
+    assert a.quorum()["id"] > 1  # by the time, if a keeper has seen that etcd had lost quorums (I9)
 
 
 @pytest.mark.slow
@@ -176,7 +176,7 @@ def test_a_full_etcd_is_reported_with_what_to_do(job: str, tmp_path: Path):
         etcdctl(server, "compact", str(etcd.status()[0].revision))
         etcdctl(server, "defrag")
         etcdctl(server, "alarm", "disarm")
-        assert a.epoch()["id"] == 2
+        assert a.quorum()["id"] == 2
 
 
 @pytest.mark.slow
@@ -192,7 +192,7 @@ def test_the_servers_of_a_cluster_may_die_one_after_another(job: str, tmp_path: 
             server.start()
             undisturbed(a, b)
         b.kill()
-        assert "SIGKILL" in a.wait("AbortWork", epoch=1)["value"]["why"]
+        assert "SIGKILL" in a.wait("AbortWork", quorum_id=1)["value"]["why"]
 
 
 class Cable:
@@ -248,19 +248,19 @@ def test_a_member_that_is_cut_off_knows_it_and_comes_back(own_world: World, own_
             r.wait("Welcome")
         for r in (a, b):
             r.do("want", [0, 0], "")
-        assert [len(r.epoch()["seats"]) for r in (a, b)] == [2, 2]
+        assert [len(r.quorum()["seats"]) for r in (a, b)] == [2, 2]
         cable.plugged.clear()
-        a.wait("Suspects", epoch=1, names=["b"])
+        a.wait("Suspects", quorum_id=1, names=["b"])
         wait_until(lambda: b.wait("Heartbeat")["value"]["etcd_age_s"] > 2.5)
         a.do("want", [1, 5], "the collective makes no progress")
-        assert [s[0] for s in a.epoch()["seats"]] == ["a"]
+        assert [s[0] for s in a.quorum()["seats"]] == ["a"]
         assert not [r for r in b.seen if r["kind"] == "AbortWork"]
         cable.plugged.set()
-        why = b.wait("AbortWork", epoch=1)["value"]["why"]
+        why = b.wait("AbortWork", quorum_id=1)["value"]["why"]
         assert why
         b.do("want", [1, 5], "aborted")
         a.do("entered", 2, [2, 6])
-        epoch = b.epoch()
-        assert [(s[0], s[2]) for s in epoch["seats"]] == [("a", [2, 6]), ("b", [1, 5])]
+        quorum = b.quorum()
+        assert [(s[0], s[2]) for s in quorum["seats"]] == [("a", [2, 6]), ("b", [1, 5])]
         b.do("goodbye", False)
         b.wait("Gone")

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import Epoch, Policy, Seat, Version
+from ftkit.core.model import Policy, Quorum, Seat, Version
 from ftkit.errors import KeeperError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import difference, own_config
@@ -79,7 +79,7 @@ class TestGroup:
         assert group.news() == [], "the other rank has not asked again"
 
     def test_a_rank_that_has_asked_is_not_forgotten_for_an_offer_to_those_at_work(self):
-        """The epoch that follows is offered to all; who has left the running one waits for another."""
+        """The quorum that follows is offered to all; who has left the running one waits for another."""
         group = ReplicaGroup(2, "a", "i")
         group.joined(hello(0))
         group.joined(hello(1))
@@ -88,7 +88,7 @@ class TestGroup:
         group.hear(1, ev.Want(version=Version(7, 1)))
         assert group.news() == [ev.Want(version=Version(7, 1), failed="peer died")]
 
-    def test_the_group_is_in_an_epoch_when_all_its_ranks_are(self):
+    def test_the_group_is_in_a_quorum_when_all_its_ranks_are(self):
         group = ReplicaGroup(2, "a", "i")
         group.joined(hello(0))
         group.joined(hello(1))
@@ -105,12 +105,12 @@ class TestGroup:
         assert group.joined(hello(0)) is None
         assert "already" in group.joined(hello(0))
 
-    def test_the_newest_epoch_that_a_rank_runs_in_counts(self):
+    def test_the_newest_quorum_that_a_rank_runs_in_counts(self):
         group = ReplicaGroup(2, "a", "i")
-        epochs = [Epoch(id=i, seats=(Seat("a", "i", Version(0, 0)),)) for i in (3, 4)]
-        group.joined(hello(0, running=epochs[0]))
-        group.joined(hello(1, running=epochs[1]))
-        assert group.ready().running == epochs[1]
+        quorums = [Quorum(id=i, seats=(Seat("a", "i", Version(0, 0)),)) for i in (3, 4)]
+        group.joined(hello(0, running=quorums[0]))
+        group.joined(hello(1, running=quorums[1]))
+        assert group.ready().running == quorums[1]
 
     def test_goodbye_is_said_when_all_have_said_it(self):
         group = ReplicaGroup(2, "a", "i")

@@ -19,7 +19,7 @@ def row(type: str, at: float, replica: str, pid: int, **more: object) -> Row:
 def attempt(
     replica: str,
     at: float,
-    epoch: int,
+    quorum_id: int,
     step: int,
     members: str,
     samples: list[int],
@@ -28,8 +28,8 @@ def attempt(
     committed: bool = True,
 ) -> list[Row]:
     """The lines of one attempt at a step; `members` are letters."""
-    more: Row = {"epoch": epoch, "step": step}
-    version = f"{epoch}-{step}" if committed else f"{epoch}-{step - 1}"
+    more: Row = {"epoch": quorum_id, "step": step}
+    version = f"{quorum_id}-{step}" if committed else f"{quorum_id}-{step - 1}"
     rows = [
         row("draw", at, replica, pid, **more, samples=samples),
         row(
@@ -48,8 +48,8 @@ def attempt(
     return rows
 
 
-def event(replica: str, at: float, kind: str, epoch: int, step: int, *, pid: int) -> Row:
-    return row("event", at, replica, pid, kind=kind, epoch=epoch, step=step)
+def event(replica: str, at: float, kind: str, quorum_id: int, step: int, *, pid: int) -> Row:
+    return row("event", at, replica, pid, kind=kind, epoch=quorum_id, step=step)
 
 
 def end(replica: str, at: float, version: str, position: int, *, pid: int) -> Row:
@@ -58,7 +58,7 @@ def end(replica: str, at: float, version: str, position: int, *, pid: int) -> Ro
 
 
 def healthy() -> Files:
-    """Epoch 1: a and b; b is killed in step 3; epoch 2: a alone repeats it; epoch 3: b is back and healed."""
+    """Quorum 1: a and b; b is killed in step 3; quorum 2: a alone repeats it; quorum 3: b has healed."""
     a: list[Row] = [row("start", 0.0, "a", 1, training=100)]
     b: list[Row] = [row("start", 0.0, "b", 2, training=100)]
     for step in (1, 2):

@@ -10,7 +10,14 @@ def start(replica: str, at: float, *, pid: int = 1, training: int = 100) -> Line
 
 
 def step(
-    replica: str, at: float, epoch: int, number: int, members: str, *, committed: bool = True, pid: int = 1
+    replica: str,
+    at: float,
+    quorum_id: int,
+    number: int,
+    members: str,
+    *,
+    committed: bool = True,
+    pid: int = 1,
 ) -> Line:
     """`members` are letters: "ab" are the replicas a and b."""
     return Line(
@@ -18,7 +25,7 @@ def step(
         replica=replica,
         monotonic=at,
         pid=pid,
-        epoch=epoch,
+        epoch=quorum_id,
         step=number,
         committed=committed,
         members=tuple(members),
@@ -26,26 +33,28 @@ def step(
     )
 
 
-def event(replica: str, at: float, kind: str, epoch: int, *, bytes: int = 0, seconds: float = 0.0) -> Line:
+def event(
+    replica: str, at: float, kind: str, quorum_id: int, *, bytes: int = 0, seconds: float = 0.0
+) -> Line:
     return Line(
         type="event",
         replica=replica,
         monotonic=at,
         pid=1,
         kind=kind,
-        epoch=epoch,
+        epoch=quorum_id,
         bytes=bytes,
         seconds=seconds,
     )
 
 
-def draw(replica: str, at: float, epoch: int, number: int, samples: list[int]) -> Line:
+def draw(replica: str, at: float, quorum_id: int, number: int, samples: list[int]) -> Line:
     return Line(
         type="draw",
         replica=replica,
         monotonic=at,
         pid=1,
-        epoch=epoch,
+        epoch=quorum_id,
         step=number,
         samples=tuple(samples),
     )
@@ -68,6 +77,6 @@ def end(
     return Line(type="end", replica=replica, monotonic=at, pid=pid, version=version, sha256="0", data=place)
 
 
-def together(letters: str, epoch: int, numbers: range, begin: float, pace: float = 0.1) -> list[Line]:
+def together(letters: str, quorum_id: int, numbers: range, begin: float, pace: float = 0.1) -> list[Line]:
     """Steps that replicas commit together, one every `pace` seconds, the first at `begin`."""
-    return [step(r, begin + pace * i, epoch, n, letters) for i, n in enumerate(numbers) for r in letters]
+    return [step(r, begin + pace * i, quorum_id, n, letters) for i, n in enumerate(numbers) for r in letters]

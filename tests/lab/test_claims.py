@@ -21,7 +21,7 @@ def test_equal_digests_at_equal_versions_are_the_same_bits() -> None:
     history = History([digest(r, v, v * 8) for v in ("1-10", "2-9") for r in AB])
     check = same_bits(history)
     assert check.ok
-    assert "2-9" in check.detail, "the version is a pair: epoch 2 is newer"
+    assert "2-9" in check.detail, "the version is a pair: quorum 2 is newer"
 
 
 def test_one_different_digest_fails_and_names_who_had_what() -> None:
@@ -84,7 +84,7 @@ def test_a_sample_lost_or_used_twice_is_seen(history: History, words: str) -> No
     assert words in " ".join((check.looked_at, *(v.text for v in check.violations)))
 
 
-def test_a_step_repeated_in_a_later_epoch_counts_with_its_last_draw() -> None:
+def test_a_step_repeated_in_a_later_quorum_counts_with_its_last_draw() -> None:
     order = Stream(100, seed=0).indices([(0, 4)])
     history = History([start("a", 0.0)])
     history.absorb(draw("a", 1.0, 1, 1, order[2:4]))

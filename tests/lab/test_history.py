@@ -8,21 +8,21 @@ from ftkit.lab.picture import losses
 from tests.lab.lines import end, start, step, together
 
 
-def test_of_a_step_committed_twice_the_later_epoch_counts() -> None:
+def test_of_a_step_committed_twice_the_later_quorum_counts() -> None:
     """A replica may commit a step, and die before the others have heard of it: they commit it again."""
     history = History([*together("ab", 1, range(1, 3), 0.0), step("a", 0.2, 1, 3, "ab")])
     history.absorb(step("b", 0.5, 2, 3, "b"))
     assert [(s.epoch, s.step) for s in history.lineage()] == [(1, 1), (1, 2), (2, 3)]
 
 
-def test_together_means_one_epoch_with_just_these_members() -> None:
+def test_together_means_one_quorum_with_just_these_members() -> None:
     history = History(together("ab", 2, range(1, 3), 0.0))
     assert history.together("ba")
-    assert history.together("ab", after_epoch=1)
-    assert not history.together("ab", after_epoch=2)
+    assert history.together("ab", after_quorum=1)
+    assert not history.together("ab", after_quorum=2)
     assert not history.together("abc")
     history.absorb(step("a", 1.0, 3, 3, "ab"))
-    assert not history.together("ab"), "b has not committed in epoch 3 yet"
+    assert not history.together("ab"), "b has not committed in quorum 3 yet"
 
 
 def test_an_attempt_that_was_not_committed_is_no_commit() -> None:
@@ -39,7 +39,7 @@ def test_the_loss_of_a_step_is_the_mean_over_its_replicas() -> None:
     assert [loss for _, loss in losses(history)] == [5.0]
 
 
-def test_the_usual_step_leaves_out_changes_of_epoch_and_restarts() -> None:
+def test_the_usual_step_leaves_out_changes_of_quorum_and_restarts() -> None:
     """They are what the pauses are compared with."""
     lines = [*together("a", 1, range(1, 6), 0.0), *together("a", 2, range(6, 9), 50.0)]
     history = History([*lines, step("a", 99.0, 2, 9, "a", pid=2)])

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from ftkit.cli.main import main
-from ftkit.core.model import Epoch, Record, Seat, Version
+from ftkit.core.model import Quorum, Record, Seat, Version
 from ftkit.errors import ConfigError
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import Stats
@@ -88,17 +88,17 @@ def test_who_cannot_be_proven_to_be_a_member_is_left_alone(
 def test_the_last_one_that_holds_the_state_is_spared(
     etcd: Etcd, job: str, sleeper: Callable[..., int]
 ) -> None:
-    """A newcomer is in the epoch while it still heals; only its first commit says that it has the state."""
+    """A newcomer is in the quorum while it still heals; only its first commit says that it has the state."""
     for name in ("a", "b"):
         put(etcd, job, name, sleeper(FTKIT_REPLICA_ID=name), incarnation=name)
     seats = (Seat("a", "a", Version(3, 40)), Seat("b", "b", Version(0, 0)))
-    etcd.put(f"/ftkit/{job}/epoch", msgspec.json.encode(Epoch(id=4, seats=seats)))
+    etcd.put(f"/ftkit/{job}/epoch", msgspec.json.encode(Quorum(id=4, seats=seats)))
     live = Live(etcd, job)
     kills = [Fault(at=0.0, kind="kill", victim=i, calm=False) for i in range(2)]
     live.look()
     assert [live.ready_for(kill) for kill in kills] == [False, True]
-    for epoch, both in ((3, False), (4, True)):
-        stats = Stats(replica_id="b", incarnation="b", epoch=epoch, step=41)
+    for quorum_id, both in ((3, False), (4, True)):
+        stats = Stats(replica_id="b", incarnation="b", epoch=quorum_id, step=41)
         etcd.put(f"/ftkit/{job}/stats/b", msgspec.json.encode(stats))
         live.look()
         assert live.ready_for(kills[0]) is both
@@ -132,7 +132,7 @@ def test_a_users_job_is_broken_with_the_fixtures(
     """Some faults that need no new process, then a kill; who is frozen goes on, who is killed comes back."""
     job = chaos_job(TRAINER, "--period-ms", 20, groups=2, lease_ttl=2)
     names = ("trainer-0", "trainer-1")
-    epoch = job.wait_training(*names)
+    quorum_id = job.wait_training(*names)
     live, journal = job.live, tmp_path / "chaos.jsonl"
     live.journal = journal
     gentle = ["blink", "kill-keeper", "revoke-lease", "revoke-all"]
@@ -146,7 +146,7 @@ def test_a_users_job_is_broken_with_the_fixtures(
     job.wait(
         lambda v: (
             v.settled
-            and v.epoch.id > epoch
+            and v.epoch.id > quorum_id
             and len(v.members) == 2
             and {m.replica_id: m.incarnation for m in v.members} != before
         ),

@@ -20,9 +20,14 @@ def broken(verdict: Judgement) -> dict[str, list[str]]:
     return {o.name: [f"{v.where}: {v.text}" for v in o.violations] for o in verdict.outcomes if o.violations}
 
 
-def step_of(replica: str, number: int, epoch: int) -> Callable[[Row], bool]:
+def step_of(replica: str, number: int, quorum_id: int) -> Callable[[Row], bool]:
     def wanted(r: Row) -> bool:
-        return (r["type"], r["replica"], r.get("step"), r.get("epoch")) == ("step", replica, number, epoch)
+        return (r["type"], r["replica"], r.get("step"), r.get("epoch")) == (
+            "step",
+            replica,
+            number,
+            quorum_id,
+        )
 
     return wanted
 
@@ -73,11 +78,11 @@ def a_hole_in_the_lineage(files: Files) -> None:
         rows[:] = [r for r in rows if not (r.get("step") == 2 or r.get("version") == "1-2")]
 
 
-def an_epoch_that_falls(files: Files) -> None:
+def a_quorum_that_falls(files: Files) -> None:
     find(files, drawn("a", 4))["epoch"] = 1
 
 
-def a_successor_in_the_same_epoch(files: Files) -> None:
+def a_successor_in_the_same_quorum(files: Files) -> None:
     for r in files["b.0.jsonl"]:
         if r["pid"] == 3 and r.get("epoch") == 3:
             r["epoch"] = 1
@@ -95,7 +100,7 @@ def a_commit_of_a_stranger(files: Files) -> None:
 
 
 def split_brain(files: Files) -> None:
-    """b was cut off, not killed, and goes on in epoch 1 while a commits in epoch 2."""
+    """b was cut off, not killed, and goes on in quorum 1 while a commits in quorum 2."""
     rows = files["b.0.jsonl"]
     at = next(i for i, r in enumerate(rows) if r["pid"] == 3)
     for number in (3, 4):
@@ -141,11 +146,19 @@ SEEDED = [
     (a_heal_forgotten, "committed steps rise by one", "commits step 4 after 1"),
     (a_version_of_another_step, "committed steps rise by one", "leads to version 1-3"),
     (a_hole_in_the_lineage, "committed steps rise by one", "nobody committed a step between 1 and 3"),
-    (an_epoch_that_falls, "epochs only rise", "a (pid 1) is in epoch 1 after 2"),
-    (a_successor_in_the_same_epoch, "epochs only rise", "so did its predecessor (b.0.jsonl:6)"),
-    (two_lists_of_members, "one list of members per epoch", "epoch 1 has members b, c; a, b at a.0.jsonl:3"),
-    (a_commit_of_a_stranger, "one list of members per epoch", "without being a member"),
-    (split_brain, "nobody commits in a superseded epoch", "step 4 is committed in epoch 1, although epoch 2"),
+    (a_quorum_that_falls, "quorums only rise", "a (pid 1) is in quorum 1 after 2"),
+    (a_successor_in_the_same_quorum, "quorums only rise", "so did its predecessor (b.0.jsonl:6)"),
+    (
+        two_lists_of_members,
+        "one list of members per quorum",
+        "quorum 1 has members b, c; a, b at a.0.jsonl:3",
+    ),
+    (a_commit_of_a_stranger, "one list of members per quorum", "without being a member"),
+    (
+        split_brain,
+        "nobody commits in a superseded quorum",
+        "step 4 is committed in quorum 1, although quorum 2",
+    ),
     (a_sample_twice, "each sample once per data epoch", "uses sample 0 for the 2. time, first a.0.jsonl:2"),
     (a_sample_lost, "each sample once per data epoch", "used 13 samples, its place says 14"),
     (nothing_drawn, "each sample once per data epoch", "b drew nothing for step 2"),
@@ -321,13 +334,13 @@ def test_the_command_reports_and_says_no_with_its_exit_code(
     told = json.loads(capsys.readouterr().out)
     assert told["num_violations"] > 0
     assert {o["name"] for o in told["outcomes"] if o["violations"]} >= {
-        "nobody commits in a superseded epoch"
+        "nobody commits in a superseded quorum"
     }
     assert main(["verify", str(tmp_path / "nowhere")]) == 2
     assert read(tmp_path).files == {"a.0.jsonl", "b.0.jsonl", "chaos.jsonl"}
 
 
-def resumed(files: Files, epoch: int = 1000) -> None:
+def resumed(files: Files, quorum_id: int = 1000) -> None:
     """All are killed after step 4, and begin again with the checkpoint of step 2."""
     for name, pid in (("a", 11), ("b", 12)):
         rows = files[f"{name}.0.jsonl"]
@@ -335,7 +348,7 @@ def resumed(files: Files, epoch: int = 1000) -> None:
         rows.append(row("start", 7.0, name, pid, training=100, version="1-2"))
         for number in (3, 4, 5):
             samples = [4 * number - 4, 4 * number - 3] if name == "a" else [4 * number - 2, 4 * number - 1]
-            rows += attempt(name, 5.0 + number, epoch, number, "ab", samples, pid=pid)
+            rows += attempt(name, 5.0 + number, quorum_id, number, "ab", samples, pid=pid)
     files["chaos.jsonl"] = []
 
 
@@ -355,10 +368,10 @@ def test_a_job_that_is_resumed_from_a_checkpoint_breaks_no_promise() -> None:
 
 
 def test_a_resumed_job_must_keep_its_promises_all_the_same() -> None:
-    check = "nobody commits in a superseded epoch"
+    check = "nobody commits in a superseded quorum"
     files = healthy()
-    resumed(files, epoch=3)
-    assert "epochs only rise" in broken(judge(history_of(files))), "its epochs are those of the life before"
+    resumed(files, quorum_id=3)
+    assert "quorums only rise" in broken(judge(history_of(files))), "its quorums are those of the life before"
 
     files = healthy()
     resumed(files)

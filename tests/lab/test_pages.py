@@ -136,7 +136,7 @@ def test_a_task_of_the_slurm_array_is_requeued_after_a_notice_and_not_when_it_ha
     def steps_are_made() -> bool:
         words = [sys.executable, "-m", "ftkit.cli.main", "status", "--etcd", etcd_url, "--job", f"llm-{job}"]
         told = subprocess.run(words, capture_output=True, text=True, check=False, env=clean_environment())
-        return "training, epoch" in told.stdout and "replica-3" in told.stdout
+        return "training, quorum" in told.stdout and "replica-3" in told.stdout
 
     for life in ("taken away", "finished"):
         task = subprocess.Popen([tmp_path / "batch"], cwd=tmp_path, env=environment)

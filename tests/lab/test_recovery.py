@@ -14,13 +14,13 @@ BEFORE = [*together("abc", 1, range(1, 5), 9.6), step("a", 9.95, 1, 5, "abc"), s
 def after_kill() -> History:
     history = History(BEFORE)
     for r, late in (("a", 0.0), ("b", 0.01)):
-        for at, kind, epoch in (
+        for at, kind, quorum_id in (
             (10.02, "abort", 1),
             (10.03, "aborted", 1),
             (10.05, "epoch", 2),
             (10.06, "configured", 2),
         ):
-            history.absorb(event(r, at + late, kind, epoch))
+            history.absorb(event(r, at + late, kind, quorum_id))
         history.absorb(step(r, 10.04 + late, 1, 6, "ab", committed=False))
         history.absorb(step(r, 10.20 + late, 2, 6, "ab"))
     return history
@@ -42,7 +42,7 @@ def test_the_pause_goes_from_the_last_commit_before_to_the_first_one_after() -> 
     assert found.longest_pause_ms == pytest.approx(250.0)
 
 
-def test_a_commit_of_the_old_epoch_after_the_fault_ends_no_pause() -> None:
+def test_a_commit_of_the_old_quorum_after_the_fault_ends_no_pause() -> None:
     """A step whose vote was through when the victim died is committed after the fault, without a recovery."""
     history = History(BEFORE)
     history.absorb(step("a", 10.01, 1, 6, "abc"))
@@ -85,7 +85,7 @@ def test_the_return_of_a_frozen_one_is_counted_from_its_thaw() -> None:
 
 
 def test_what_was_done_to_trainers_is_read_from_the_journal_of_faults() -> None:
-    """Who is killed or frozen with its keeper is one incident; the epoch is the one that ran then."""
+    """Who is killed or frozen with its keeper is one incident; the quorum is the one that ran then."""
 
     def fault(at: float, kind: str, replica: str, pid: int) -> Line:
         return Line(type="fault", monotonic=at, kind=kind, replica=replica, pid=pid)

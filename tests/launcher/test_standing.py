@@ -16,14 +16,14 @@ def begun(*names: str) -> Standing:
     for name in names:
         standing.hear(Formed(name, 1, len(names), names), 9.0)
     for name in names:
-        assert not standing.hear(Trains(name, 1), 10.0), "that an epoch has formed was told"
+        assert not standing.hear(Trains(name, 1), 10.0), "that a quorum has formed was told"
     return standing
 
 
-def test_the_first_epoch_is_told_once() -> None:
+def test_the_first_quorum_is_told_once() -> None:
     standing = Standing("llm", ["a", "b"], 0.0)
     told = standing.hear(Formed("a", 7, 10, ("a", "b")), 1.0)
-    assert told == ["epoch 7 has formed, training begins: a, b and 8 more"]
+    assert told == ["quorum 7 has formed, training begins: a, b and 8 more"]
     assert not standing.hear(Formed("b", 7, 10, ("a", "b")), 1.0)
     assert not standing.hear(Formed("b", 8, 10, ("a", "b")), 2.0)
 
@@ -74,7 +74,7 @@ def test_what_is_lost_with_all_groups_is_told() -> None:
     assert len(standing.hear(Trains("b", 1), 110.0)) == 1
 
 
-def test_a_group_that_comes_after_the_first_epoch_is_told() -> None:
+def test_a_group_that_comes_after_the_first_quorum_is_told() -> None:
     standing = Standing("llm", ["a", "b"], 0.0)
     standing.started("b", 0.0)
     standing.hear(Formed("a", 1, 1, ("a",)), 5.0)

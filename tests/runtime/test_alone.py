@@ -39,12 +39,12 @@ def test_a_script_trains_alone_as_in_a_job(monkeypatch: pytest.MonkeyPatch) -> N
         for inputs, targets in ftkit.DataLoader(manager, SAMPLES, 8, epochs=2):
             optimizer.zero_grad()
             (wrapped(inputs) - targets).square().mean().backward()
-            if manager.current_step() == 2 and manager.epoch == 1:
-                manager.report_error(RuntimeError("try again"))  # a lost step is repeated, in another epoch
+            if manager.current_step() == 2 and manager.quorum_id == 1:
+                manager.report_error(RuntimeError("try again"))  # a lost step is repeated, in another quorum
             optimizer.step()
         assert manager.current_step() == 5
         assert manager.members() == (manager.replica_id,)
-        assert manager.epoch == 2
+        assert manager.quorum_id == 2
         assert keepers_of(os.getpid()) == []
         assert manager.is_checkpoint_writer()
         engine_of(manager).step.rank.left_out = True  # as when it stood still, and others have gone on

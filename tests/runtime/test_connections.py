@@ -1,4 +1,4 @@
-"""What connects the members of an epoch, and how it ends."""
+"""What connects the members of a quorum, and how it ends."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ftkit.config import Settings
-from ftkit.core.model import FRESH, Epoch, Record, Seat
+from ftkit.core.model import FRESH, Quorum, Record, Seat
 from ftkit.errors import Aborted
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.store import RendezvousStore
@@ -17,14 +17,14 @@ from ftkit.runtime.connections import Connections
 
 
 class Slow(Connections):
-    """Takes its time to find its place, as in an epoch of thousands of members; the epoch ends meanwhile."""
+    """Takes its time to find its place, as in a quorum of thousands of members; the quorum ends meanwhile."""
 
     def _place(self, *arguments: Any) -> Any:
         self.abort("b has died")
         return super()._place(*arguments)
 
 
-def test_nobody_waits_for_the_members_of_an_epoch_that_is_over() -> None:
+def test_nobody_waits_for_the_members_of_a_quorum_that_is_over() -> None:
     settings = Settings.resolve(
         {}, etcd="http://127.0.0.1:1", job="j", replica_id="a", rendezvous_timeout=20.0
     )
@@ -34,5 +34,5 @@ def test_nobody_waits_for_the_members_of_an_epoch_that_is_over() -> None:
         connections.allow_meeting()
         begun = time.monotonic()
         with pytest.raises(Aborted, match="b has died"):
-            connections.meet(Epoch(id=1, seats=seats), records)
+            connections.meet(Quorum(id=1, seats=seats), records)
         assert time.monotonic() - begun < 10

@@ -16,7 +16,7 @@ START_S = 150.0
 """Five processes that import torch at once, on a machine that may be busy."""
 
 
-def in_epoch(groups: list[Group], n: int, since: float) -> list[Group]:
+def in_quorum(groups: list[Group], n: int, since: float) -> list[Group]:
     """The groups that have committed with n members since then."""
     return [g for g in groups if g.commits(since, n)]
 
@@ -31,17 +31,17 @@ def test_five_join_at_once_and_the_spare_one_takes_over(cluster: MakeCluster, et
     since = time.monotonic()
     joiners = [c.start(f"trainer-{i}", *words) for i in range(1, 6)]
     groups = [first, *joiners]
-    c.wait(lambda: len(in_epoch(groups, 5, since)) == 5, "five to train", groups, START_S)
+    c.wait(lambda: len(in_quorum(groups, 5, since)) == 5, "five to train", groups, START_S)
     [spare] = [g for g in groups if not g.commits()]
     assert not [r for r in first.steps(since) if not r["ok"]], "joins cost the first one no step"
     healed = [g.events("healed")[0]["epoch"] for g in joiners if g is not spare]
-    assert len(set(healed)) <= 3, f"joiners come in few epochs, not one by one: {healed}"
+    assert len(set(healed)) <= 3, f"joiners come in few quorums, not one by one: {healed}"
 
     victim = next(g for g in joiners if g is not spare)
     victim.process.kill()
     died = time.monotonic()
     left = [g for g in groups if g is not victim]
-    c.wait(lambda: len(in_epoch(left, 5, died)) == 5, "the spare to take over", left, START_S)
+    c.wait(lambda: len(in_quorum(left, 5, died)) == 5, "the spare to take over", left, START_S)
     assert spare.events("healed")
     c.check_versions()
 
@@ -50,7 +50,7 @@ def test_five_join_at_once_and_the_spare_one_takes_over(cluster: MakeCluster, et
 def test_etcd_is_wiped_while_one_member_dies_and_another_joins(
     cluster: MakeCluster, own_etcd: EtcdServer
 ) -> None:
-    """I8: nobody is there to prove the death to, and the newcomer may be faster than the old epoch."""
+    """I8: nobody is there to prove the death to, and the newcomer may be faster than the old quorum."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(3, "--period-ms", 20)
     own_etcd.wipe()
@@ -59,7 +59,7 @@ def test_etcd_is_wiped_while_one_member_dies_and_another_joins(
     own_etcd.start()
     since = time.monotonic()
     left = [*groups[:2], joiner]
-    c.wait(lambda: len(in_epoch(left, 3, since)) == 3, "the survivors and the newcomer", left)
+    c.wait(lambda: len(in_quorum(left, 3, since)) == 3, "the survivors and the newcomer", left)
     last = groups[0].commits(n=3)[-1]["step"]
     assert joiner.commits()[0]["step"] > groups[2].commits()[-1]["step"] - 5, "it healed from the survivors"
     steps = sorted({r["step"] for g in groups[:2] for r in g.commits()})

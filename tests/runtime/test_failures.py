@@ -120,7 +120,7 @@ def test_a_join_costs_the_others_no_step(cluster: MakeCluster, etcd_url: str) ->
 
 @pytest.mark.parametrize("period_ms", [20, 1500])
 @pytest.mark.slow
-def test_nobody_waits_for_the_epoch_of_a_newcomer(
+def test_nobody_waits_for_the_quorum_of_a_newcomer(
     cluster: MakeCluster, etcd_url: str, period_ms: int
 ) -> None:
     """It forms while the others compute, however long their steps are: they find it at the next vote."""
@@ -172,7 +172,7 @@ def test_a_held_gil_does_not_lose_the_lease(cluster: MakeCluster, etcd_url: str)
     c.wait_together(groups, since=time.monotonic())
     for g in groups:
         before, after = max(itertools.pairwise(g.commits()), key=lambda pair: pair[1]["t"] - pair[0]["t"])
-        assert (before["epoch"], before["n"]) == (after["epoch"], 3), "one epoch before and after"
+        assert (before["epoch"], before["n"]) == (after["epoch"], 3), "one quorum before and after"
     assert not [r for g in groups for r in g.steps() if not r["ok"]]
 
 
@@ -183,10 +183,10 @@ def _longest_pause(group: Group) -> float:
 
 @pytest.mark.slow
 def test_a_dead_keeper_is_replaced_without_a_lost_step(cluster: MakeCluster, etcd_url: str) -> None:
-    """The new keeper takes the record over: same incarnation, no new epoch."""
+    """The new keeper takes the record over: same incarnation, no new quorum."""
     c = cluster(etcd_url, lease_ttl=2)
     groups = c.start_all(2)
-    epoch = groups[0].commits()[-1]["epoch"]
+    quorum = groups[0].commits()[-1]["epoch"]
     for g in groups:
         old = g.keeper_pid()
         os.kill(old, signal.SIGKILL)
@@ -195,7 +195,7 @@ def test_a_dead_keeper_is_replaced_without_a_lost_step(cluster: MakeCluster, etc
         c.wait_together(groups, commits=100, since=since)
     time_of_a_lease = time.monotonic() + 4
     c.wait(lambda: time.monotonic() > time_of_a_lease, "a lease's life", groups)
-    assert groups[0].commits()[-1]["epoch"] == epoch
+    assert groups[0].commits()[-1]["epoch"] == quorum
     assert not [r for g in groups for r in g.steps() if not r["ok"]]
 
 

@@ -69,7 +69,7 @@ def test_all_ranks_hear_news_in_one_inner_step(seed: int) -> None:
     assert heard[0] == heard[1] == heard[2]
 
 
-def test_a_snapshot_is_taken_back_when_an_epoch_has_to_form_first() -> None:
+def test_a_snapshot_is_taken_back_when_a_quorum_has_to_form_first() -> None:
     """The next inner step changes what was to be copied; a request of before means nothing any more."""
     woken: list[bool] = []
     rounds: Handover[int] = Handover(None, lambda: woken.append(True))

@@ -12,7 +12,7 @@ import torch
 
 from ftkit.config import Settings
 from ftkit.core.heal_plan import plan
-from ftkit.core.model import FRESH, Epoch, Record, Seat, Version
+from ftkit.core.model import FRESH, Quorum, Record, Seat, Version
 from ftkit.core.rank import Rank
 from ftkit.runtime.connections import Connections
 from ftkit.runtime.healing import Healer
@@ -44,9 +44,9 @@ class Member:
         alone = cast(Connections, SimpleNamespace(agree=lambda words: words))
         self.healer = Healer(self.transport, state, alone, Settings.resolve({}))
 
-    def exchange(self, epoch: Epoch, members: list[Member]) -> None:
+    def exchange(self, quorum: Quorum, members: list[Member]) -> None:
         records = {m.name: record(m, own=m is self) for m in members}
-        self.rank.plan = plan(epoch, self.name)
+        self.rank.plan = plan(quorum, self.name)
         _, self.failure = self.healer.exchange(self.rank.plan, records, self.rank)
 
     def close(self) -> None:
@@ -61,8 +61,8 @@ def record(member: Member, *, own: bool) -> Record:
 
 
 def heal(members: list[Member], number: int) -> None:
-    epoch = Epoch(id=number, seats=tuple(Seat(m.name, "i", m.rank.version) for m in members))
-    threads = [threading.Thread(target=m.exchange, args=(epoch, members)) for m in members]
+    quorum = Quorum(id=number, seats=tuple(Seat(m.name, "i", m.rank.version) for m in members))
+    threads = [threading.Thread(target=m.exchange, args=(quorum, members)) for m in members]
     for thread in threads:
         thread.start()
     for thread in threads:

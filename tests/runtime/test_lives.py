@@ -105,7 +105,7 @@ while manager.errored() is None:
 def test_who_thaws_in_the_next_life_yields_to_those_who_train(
     cluster: MakeCluster, own_etcd: EtcdServer
 ) -> None:
-    """I9: it used to put its old epoch above the running one, for which all then waited without limit."""
+    """I9: it used to put its old quorum above the running one, for which all then waited without limit."""
     c = cluster(own_etcd.url, lease_ttl=2)
     *killed, straggler = c.start_all(3)
     frozen = (straggler.keeper_pid(), straggler.process.pid)

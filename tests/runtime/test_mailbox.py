@@ -1,15 +1,15 @@
-"""What a rank's mailbox says of an epoch that was offered."""
+"""What a rank's mailbox says of a quorum that was offered."""
 
 from __future__ import annotations
 
 from ftkit.core.events import Offer
-from ftkit.core.model import Epoch, Seat, Version
+from ftkit.core.model import Quorum, Seat, Version
 from ftkit.runtime.mailbox import Mailbox
 
 
 def offer(number: int) -> Offer:
     seats = (Seat(replica_id="a", incarnation="i", version=Version(0, 0)),)
-    return Offer(epoch=Epoch(id=number, seats=seats, proposer="a", reason="start"), records={})
+    return Offer(quorum=Quorum(id=number, seats=seats, proposer="a", reason="start"), records={})
 
 
 def test_an_offer_waits_until_it_is_taken_and_is_counted_for_good() -> None:
@@ -25,7 +25,7 @@ def test_an_offer_waits_until_it_is_taken_and_is_counted_for_good() -> None:
 
 
 def test_an_offer_that_is_for_later_does_not_wait() -> None:
-    """The epoch after the running one is met at once, by another thread."""
+    """The quorum after the running one is met at once, by another thread."""
     mailbox = Mailbox()
     mailbox.on_offer = lambda _: True
     mailbox.deliver(offer(3))

@@ -25,17 +25,17 @@ def failed_steps(groups: list[Group]) -> list[dict]:
 
 @pytest.mark.slow
 def test_an_outage_costs_no_step_and_no_pause(cluster: MakeCluster, own_etcd: EtcdServer) -> None:
-    """I7: membership is watched, not asked for; a running epoch needs no etcd."""
+    """I7: membership is watched, not asked for; a running quorum needs no etcd."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(2)
-    epoch = groups[0].commits()[-1]["epoch"]
+    quorum = groups[0].commits()[-1]["epoch"]
     own_etcd.kill()
     begun = time.monotonic()
     train_for(c, groups, 6)
     assert all(len(g.commits(begun)) > 100 for g in groups)
     own_etcd.start()
     train_for(c, groups, 5)
-    assert {g.commits()[-1]["epoch"] for g in groups} == {epoch}
+    assert {g.commits()[-1]["epoch"] for g in groups} == {quorum}
     assert not failed_steps(groups)
     late = c.start("trainer-2")  # and the job is still open
     c.wait_together([*groups, late], since=late.started)
@@ -43,25 +43,25 @@ def test_an_outage_costs_no_step_and_no_pause(cluster: MakeCluster, own_etcd: Et
 
 
 @pytest.mark.slow
-def test_a_frozen_etcd_that_loses_every_lease_costs_at_most_one_epoch(
+def test_a_frozen_etcd_that_loses_every_lease_costs_at_most_one_quorum(
     cluster: MakeCluster, own_etcd: EtcdServer
 ) -> None:
     """I7: all keys vanish at one moment without proof of death, and are put again."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(3)
-    epoch = groups[0].commits()[-1]["epoch"]
+    quorum = groups[0].commits()[-1]["epoch"]
     own_etcd.freeze()
     train_for(c, groups, 5)
     own_etcd.thaw()
     train_for(c, groups, 6)
     last = {g.commits()[-1]["epoch"] for g in groups}
-    assert max(last) - epoch <= 1
+    assert max(last) - quorum <= 1
     c.wait_together(groups, since=time.monotonic())
     c.check_versions()
 
 
 @pytest.mark.slow
-def test_a_wiped_etcd_is_given_its_epoch_back(cluster: MakeCluster, own_etcd: EtcdServer) -> None:
+def test_a_wiped_etcd_is_given_its_quorum_back(cluster: MakeCluster, own_etcd: EtcdServer) -> None:
     """I8: the running members know better than an empty etcd, and a joiner heals from them."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(2)

@@ -112,7 +112,7 @@ def ballot_waits(machines: Machines, host: str, peer: str) -> bool:
 def test_a_vote_that_reached_one_member_only_is_not_trusted_when_that_one_returns(
     cluster: MakeCluster, machines: Machines, tmp_path: Path
 ) -> None:
-    """I4: A commits step s in epoch e and is cut off, B commits step s in epoch e + 1: A must heal."""
+    """I4: A commits step s in quorum e and is cut off, B commits step s in quorum e + 1: A must heal."""
     names = ["trainer-0", "trainer-1"]
     with etcd_on(machines, "etcd", tmp_path) as url:
         c = cluster(url, lease_ttl=2)

@@ -65,7 +65,7 @@ def test_a_rank_whose_script_fails_takes_its_group_along(cluster: MakeCluster, e
 
 @pytest.mark.slow
 def test_no_rank_begins_a_step_that_its_sibling_does_not_begin(cluster: MakeCluster, etcd_url: str) -> None:
-    """One would wait in the user's own collective for the other, who waits for it to want the next epoch."""
+    """One would wait in the user's own collective for the other, who waits for it to want the next quorum."""
     c = cluster(etcd_url)
     a, b = (start_group(c, name, "--lag-ms", 150) for name in ("trainer-0", "trainer-1"))
     c.wait(lambda: all(len(g.commits(0.0, 2)) >= 3 for g in (*a, *b)), "commits", [*a, *b])
@@ -78,18 +78,18 @@ def test_no_rank_begins_a_step_that_its_sibling_does_not_begin(cluster: MakeClus
 
 ONE_IS_IMPATIENT = f"""
 import os, runpy
-from ftkit.runtime import epochs
+from ftkit.runtime import quorums
 
-epochs.SAVE_S = (100.0, 0.0)[int(os.environ["RANK"])]
+quorums.SAVE_S = (100.0, 0.0)[int(os.environ["RANK"])]
 runpy.run_path({str(TRAINER)!r}, run_name="__main__")
 """
 
 
 @pytest.mark.slow
 def test_the_ranks_of_a_group_give_a_step_up_together(cluster: MakeCluster, etcd_url: str) -> None:
-    """An epoch may come when the time to save the step is over for one, and not yet for the other.
+    """A quorum may come when the time to save the step is over for one, and not yet for the other.
 
-    The first would wait in the user's own collective, and the second for the first to enter the epoch.
+    The first would wait in the user's own collective, and the second for the first to enter the quorum.
     """
     c = cluster(etcd_url, min_replicas=2)
     c.train_with(ONE_IS_IMPATIENT)

@@ -170,7 +170,7 @@ def test_a_frozen_member_holds_nobody_up_for_long_and_comes_back(etcd_url: str, 
 
 
 @pytest.mark.slow
-def test_who_has_no_epoch_trains_on_for_one_interval(etcd_url: str, local: Make) -> None:
+def test_who_has_no_quorum_trains_on_for_one_interval(etcd_url: str, local: Make) -> None:
     """With fewer than `min_replicas` left; then it waits, and nothing of it is lost."""
     cluster = local(etcd_url, min_replicas=2)
     groups = [cluster.start(f"trainer-{i}", "--sync-every", 50) for i in range(2)]

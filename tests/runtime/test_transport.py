@@ -56,8 +56,8 @@ def test_a_bit_that_flips_on_the_way_is_noticed_after_the_first_step(
 
 
 @pytest.mark.slow
-def test_a_source_that_dies_while_it_sends_costs_one_epoch(cluster: MakeCluster, etcd_url: str) -> None:
-    """The others give the epoch up at once, and the newcomer heals from who is left."""
+def test_a_source_that_dies_while_it_sends_costs_one_quorum(cluster: MakeCluster, etcd_url: str) -> None:
+    """The others give the quorum up at once, and the newcomer heals from who is left."""
     c = cluster(etcd_url, transport="pg")
     other = c.start("trainer-1", *WIDE)
     c.wait_together([other], 2)

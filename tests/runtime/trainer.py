@@ -189,7 +189,7 @@ def main() -> None:
             t=time.monotonic(),
             ok=manager.current_step() > before,
             step=manager.current_step(),
-            epoch=manager.epoch,
+            epoch=manager.quorum_id,
             version=str(manager.version),
             n=manager.num_participants(),
             hash=digest(*model.parameters(), *state),

@@ -21,8 +21,8 @@ ATTEMPTS: dict[str, Callable[[Etcd, JobKeys], object]] = {
     "list the members": lambda etcd, keys: etcd.list(keys.members),
     "evict": lambda etcd, keys: etcd.put(keys.control_of("evict", "a"), b"{}"),
     "delete a member": lambda etcd, keys: etcd.delete(keys.member_of("a")),
-    "end the epoch": lambda etcd, keys: etcd.put(keys.abort, b'{"epoch":1}'),
-    "form an epoch": lambda etcd, keys: etcd.txn([], [Put(keys.epoch, b'{"id":9,"seats":[]}')]),
+    "end the quorum": lambda etcd, keys: etcd.put(keys.abort, b'{"epoch":1}'),
+    "form a quorum": lambda etcd, keys: etcd.txn([], [Put(keys.quorum, b'{"id":9,"seats":[]}')]),
     "delete all": lambda etcd, keys: etcd.delete_prefix(keys.prefix),
 }
 
@@ -64,7 +64,7 @@ def test_without_rights_nothing_of_a_job_can_be_read_or_changed(guarded: World) 
                     continue
                 pytest.fail(f"with {who} one can {what}")
     a.do("want", [1, 1], "")
-    assert a.epoch()["id"] == 2, "it goes on where it was"
+    assert a.quorum()["id"] == 2, "it goes on where it was"
 
 
 @pytest.mark.slow
@@ -75,7 +75,7 @@ def test_without_rights_nobody_joins(guarded: World) -> None:
         assert refusal["error"] == "EtcdAuthError"
     assert guarded.member("x") is guarded.member("y") is guarded.member("z") is None
     a.do("want", [1, 1], "")
-    assert [s[0] for s in a.epoch()["seats"]] == ["a"]
+    assert [s[0] for s in a.quorum()["seats"]] == ["a"]
 
 
 @pytest.mark.slow

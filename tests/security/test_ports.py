@@ -23,13 +23,13 @@ def test_noise_on_every_port_of_a_job_costs_it_nothing(cluster: MakeCluster, etc
     addresses = {address for pid in pids for address in listening(pid)}
     assert {host for host, _ in addresses} == {"127.0.0.1"}, "etcd is on loopback"
     assert len(addresses) >= 3 * len(groups), "a keeper, a store and a transport each"
-    epoch = groups[0].steps()[-1]["epoch"]
+    quorum = groups[0].steps()[-1]["epoch"]
     with contextlib.ExitStack() as stack:
         for seed, address in enumerate(sorted(addresses)):
             for sock in harass(address, seed):
                 stack.enter_context(sock)
         c.wait_together(groups, commits=20, since=time.monotonic())
-        assert groups[0].steps()[-1]["epoch"] == epoch, "no epoch has had to be formed anew"
+        assert groups[0].steps()[-1]["epoch"] == quorum, "no quorum has had to be formed anew"
         newcomer = c.start("trainer-2")
         c.wait_together([*groups, newcomer], since=time.monotonic())
     assert [g.keeper_pid() for g in groups] == pids[1::2], "no keeper has had to be started again"

@@ -1,4 +1,4 @@
-"""The invariants of the design, checked at each commit, vote, heal and epoch while the simulation runs.
+"""The invariants of the design, checked at each commit, vote, heal and quorum while the simulation runs.
 
 This is the omniscient observer: it sees all processes at once, which no member ever can.
 """
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from simulation.world import Violation
 
 from ftkit.core.heal_plan import Plan
-from ftkit.core.model import BROKEN, FRESH, Epoch, Version
+from ftkit.core.model import BROKEN, FRESH, Quorum, Version
 
 if TYPE_CHECKING:
     from simulation.replica import Job
@@ -25,9 +25,9 @@ SAVED_EVERY = 4
 
 @dataclass
 class Lived:
-    """What is known of one epoch that was entered."""
+    """What is known of one quorum that was entered."""
 
-    epoch: Epoch
+    quorum: Quorum
     base: Version | None = None
     """The version that its first commit started from."""
     commits: dict[int, float] = field(default_factory=dict)
@@ -40,25 +40,25 @@ class Checks:
     def __init__(self, job: Job) -> None:
         """Begin with nothing seen."""
         self.job = job
-        self.epochs: dict[tuple[int, int], tuple[object, ...]] = {}
+        self.quorums: dict[tuple[int, int], tuple[object, ...]] = {}
         self.lived: dict[tuple[object, ...], Lived] = {}
         self.states: dict[tuple[int, Version], int] = {(place, FRESH): 1 for place in range(job.num_ranks)}
         self.starts: dict[tuple[object, ...], tuple[Version, int]] = {}
         self.held: dict[tuple[int, object], dict[str, dict[int, int]]] = {}
-        """What the members of an epoch held when they compared it: by name, then by place."""
+        """What the members of a quorum held when they compared it: by name, then by place."""
         self.has_drifted = False
         self.given_up: dict[int, set[str]] = {}
-        self.num_epochs = 0
+        self.num_quorums = 0
         self.num_failed = 0
         self.failures: list[tuple[float, str, str]] = []
         self.last_commit = 0.0
         self.longest_gap = 0.0
         self.first_fault: tuple[int, dict[str, int]] | None = None
-        """At the first fault: how many epochs there were, and the step of each incarnation."""
+        """At the first fault: how many quorums there were, and the step of each incarnation."""
         self.clusters: dict[tuple[object, ...], int] = {}
-        """In which of etcd's lives an epoch was first written: a wiped etcd cannot keep I3 by itself."""
+        """In which of etcd's lives a quorum was first written: a wiped etcd cannot keep I3 by itself."""
         self.newest = (0, job.etcd.cluster)
-        """The highest number of an epoch, and in which of etcd's lives that was written."""
+        """The highest number of a quorum, and in which of etcd's lives that was written."""
         self.forgiving = False
         """Whether a wiped etcd may have let an unrelated job count the same numbers (I8)."""
 
@@ -66,7 +66,7 @@ class Checks:
         """A fault strikes: remember how things stood before the first."""
         if self.first_fault is None:
             steps = {t.incarnation: t.version.step for t in self.job.trainers()}
-            self.first_fault = (self.num_epochs, steps)
+            self.first_fault = (self.num_quorums, steps)
             self.longest_gap, self.last_commit = 0.0, self.job.world.now
             self.failures.clear()
 
@@ -74,11 +74,11 @@ class Checks:
 
     def put(self, key: str, value: object) -> None:
         """A key was written."""
-        if key != "epoch" or not isinstance(value, Epoch):
+        if key != "epoch" or not isinstance(value, Quorum):
             return
-        self.num_epochs += 1
+        self.num_quorums += 1
         seats = ", ".join(f"{s.replica_id}@{s.version}" for s in value.seats)
-        self.job.world.say("etcd", "epoch %d: %s (by %s; %s)", value.id, seats, value.proposer, value.reason)
+        self.job.world.say("etcd", "quorum %d: %s (by %s; %s)", value.id, seats, value.proposer, value.reason)
         emptied = self._number(value)
         self.given_up[value.id] = {
             t.incarnation for t in self.job.trainers() if t.leaves or t.fenced() or emptied
@@ -86,35 +86,35 @@ class Checks:
         self.clusters.setdefault((value.id, value.seats), self.job.etcd.cluster)
         self._agree(value)
 
-    def _number(self, epoch: Epoch) -> bool:
+    def _number(self, quorum: Quorum) -> bool:
         """I9: numbers rise whatever becomes of etcd; say whether this is the first in an emptied one."""
         newest, cluster = self.newest
-        if (epoch.id, epoch.seats) in self.clusters or self.job.etcd.cluster == cluster:
-            self.newest = max(self.newest, (epoch.id, self.job.etcd.cluster))
+        if (quorum.id, quorum.seats) in self.clusters or self.job.etcd.cluster == cluster:
+            self.newest = max(self.newest, (quorum.id, self.job.etcd.cluster))
             return False
-        if epoch.id <= newest and not self.forgiving:
-            raise Violation("I9", f"epoch {epoch.id} is formed after epoch {newest}, which etcd has lost")
-        self.newest = (epoch.id, self.job.etcd.cluster)
+        if quorum.id <= newest and not self.forgiving:
+            raise Violation("I9", f"quorum {quorum.id} is formed after quorum {newest}, which etcd has lost")
+        self.newest = (quorum.id, self.job.etcd.cluster)
         return True
 
-    def _agree(self, epoch: Epoch) -> None:
+    def _agree(self, quorum: Quorum) -> None:
         """I2: one member list for one number."""
-        ids = tuple((s.replica_id, s.incarnation) for s in epoch.seats)
-        known = self.epochs.setdefault((self.job.etcd.cluster if self.forgiving else 0, epoch.id), ids)
+        ids = tuple((s.replica_id, s.incarnation) for s in quorum.seats)
+        known = self.quorums.setdefault((self.job.etcd.cluster if self.forgiving else 0, quorum.id), ids)
         if known != ids and not self.forgiving:
-            raise Violation("I2", f"epoch {epoch.id} has members {known} and {ids}")
+            raise Violation("I2", f"quorum {quorum.id} has members {known} and {ids}")
         if len(set(ids)) != len(ids) or list(ids) != sorted(ids):
-            raise Violation("I2", f"epoch {epoch.id} is not a sorted set: {ids}")
+            raise Violation("I2", f"quorum {quorum.id} is not a sorted set: {ids}")
 
     # -- members ----------------------------------------------------------------------------------
 
-    def enter(self, trainer: Process, epoch: Epoch, plan: Plan) -> None:
-        """A member has met the others of an epoch."""
-        self._agree(epoch)
-        seat = epoch.seat(trainer.name)
+    def enter(self, trainer: Process, quorum: Quorum, plan: Plan) -> None:
+        """A member has met the others of a quorum."""
+        self._agree(quorum)
+        seat = quorum.seat(trainer.name)
         if seat is None or seat.incarnation != trainer.incarnation:
-            raise Violation("I2", f"{trainer.name} entered epoch {epoch.id}, which does not name it")
-        self.lived.setdefault((epoch.id, epoch.seats), Lived(epoch))
+            raise Violation("I2", f"{trainer.name} entered quorum {quorum.id}, which does not name it")
+        self.lived.setdefault((quorum.id, quorum.seats), Lived(quorum))
         if not plan.heals and trainer.version != plan.version:
             raise Violation(
                 "I4", f"{trainer.name} at {trainer.version} counts as up to date with {plan.version}"
@@ -133,16 +133,16 @@ class Checks:
 
     def compares(self, trainer: Process) -> None:
         """A member is about to tell the others what it holds."""
-        epoch, plan = trainer.rank.epoch, trainer.rank.plan
-        if epoch is not None and plan is not None and trainer.version == plan.version and trainer.state:
-            held = self.held.setdefault((epoch.id, epoch.seats), {})
+        quorum, plan = trainer.rank.quorum, trainer.rank.plan
+        if quorum is not None and plan is not None and trainer.version == plan.version and trainer.state:
+            held = self.held.setdefault((quorum.id, quorum.seats), {})
             held.setdefault(trainer.name, {})[trainer.place] = trainer.state
 
     def _right(self, source: Process, plan: Plan) -> None:
         """I10: what is served is what most members held, whoever is to receive it."""
-        epoch = source.rank.epoch
-        assert epoch is not None, "it serves the members of one"
-        held = self.held.get((epoch.id, epoch.seats), {})
+        quorum = source.rank.quorum
+        assert quorum is not None, "it serves the members of one"
+        held = self.held.get((quorum.id, quorum.seats), {})
         counts = Counter(tuple(sorted(states.items())) for states in held.values())
         served = counts[tuple(sorted(held.get(source.name, {}).items()))]
         if served < max(counts.values(), default=0):
@@ -158,7 +158,7 @@ class Checks:
             raise Violation("I5", f"{trainer.name} votes ok with a half-written state")
 
     def failed(self, trainer: Process, why: str) -> None:
-        """A member left its epoch in error."""
+        """A member left its quorum in error."""
         self.num_failed += 1
         self.failures.append((self.job.world.now, trainer.name, why))
 
@@ -169,16 +169,16 @@ class Checks:
         if self.states.setdefault((trainer.place, version), state) != state and not self.forgiving:
             raise Violation(self._equality(), f"{trainer.name} holds another state under {version}")
 
-    def commit(self, trainer: Process, epoch: Epoch, before: Version, state: int | None) -> None:
-        """A member committed a step of an epoch."""
+    def commit(self, trainer: Process, quorum: Quorum, before: Version, state: int | None) -> None:
+        """A member committed a step of a quorum."""
         now = self.job.world.now
         if state is None:
             raise Violation("I5", f"{trainer.name} committed onto a half-written state")
         self.has_drifted = self.has_drifted or trainer.drifted
         if not trainer.drifted:  # else it has until the next comparison
-            self._same_start(trainer, epoch, before, state)
+            self._same_start(trainer, quorum, before, state)
             self._name(trainer)
-        lived = self.lived[epoch.id, epoch.seats]
+        lived = self.lived[quorum.id, quorum.seats]
         step = trainer.version.step
         first = step not in lived.commits
         if first:
@@ -197,54 +197,54 @@ class Checks:
             if trainer.version.step % SAVED_EVERY == 0:
                 self.job.saved = trainer.replica.checkpoint
 
-    def _same_start(self, trainer: Process, epoch: Epoch, before: Version, state: int) -> None:
-        """I1: all members of an epoch begin a step with one state."""
-        key = (epoch.id, epoch.seats, before.step, trainer.place)
+    def _same_start(self, trainer: Process, quorum: Quorum, before: Version, state: int) -> None:
+        """I1: all members of a quorum begin a step with one state."""
+        key = (quorum.id, quorum.seats, before.step, trainer.place)
         if self.starts.setdefault(key, (before, state)) != (before, state):
             raise Violation(
                 self._equality(),
-                f"{trainer.name} took step {before.step + 1} of epoch {epoch.id} from another state",
+                f"{trainer.name} took step {before.step + 1} of quorum {quorum.id} from another state",
             )
 
     def _no_split_brain(self, trainer: Process, lived: Lived) -> None:
-        """I3: once a later epoch commits, an earlier one may at most finish the step that was in doubt."""
-        mine = {(s.replica_id, s.incarnation) for s in lived.epoch.seats}
+        """I3: once a later quorum commits, an earlier one may at most finish the step that was in doubt."""
+        mine = {(s.replica_id, s.incarnation) for s in lived.quorum.seats}
         for other in self.lived.values():
-            if other.epoch.id <= lived.epoch.id or not other.commits:
+            if other.quorum.id <= lived.quorum.id or not other.commits:
                 continue
             if self._cluster(other) != self._cluster(lived):
                 continue
             begun = min(other.commits.values())
             late = sum(when >= begun for when in lived.commits.values())
-            theirs = {(s.replica_id, s.incarnation) for s in other.epoch.seats}
+            theirs = {(s.replica_id, s.incarnation) for s in other.quorum.seats}
             if late > 0 or not mine & theirs:
                 raise Violation(
                     "I3",
                     f"{trainer.name} commits {trainer.version} although "
-                    f"epoch {other.epoch.id} has been committing since {begun:.3f}",
+                    f"quorum {other.quorum.id} has been committing since {begun:.3f}",
                 )
 
     def _cluster(self, lived: Lived) -> int:
-        return self.clusters.get((lived.epoch.id, lived.epoch.seats), 1)
+        return self.clusters.get((lived.quorum.id, lived.quorum.seats), 1)
 
     def _keep_lineage(self, lived: Lived) -> None:
-        """I1: an epoch goes on from where the last one stopped, but for the step in doubt.
+        """I1: a quorum goes on from where the last one stopped, but for the step in doubt.
 
         Unless all who hold the newer state are dead, or have been gone for so long that they are replaced.
         """
         assert lived.base is not None, "called at the first commit"
-        gone = self.given_up.get(lived.epoch.id, set())
-        last = max((k for k in self.epochs if k[1] < lived.epoch.id), default=(0, 0))
-        before = self.epochs.get(last, ())
+        gone = self.given_up.get(lived.quorum.id, set())
+        last = max((k for k in self.quorums if k[1] < lived.quorum.id), default=(0, 0))
+        before = self.quorums.get(last, ())
         for trainer in self.job.trainers():
             version = trainer.version
-            if trainer.ranks[0].state is None or version <= lived.base or version.epoch >= lived.epoch.id:
+            if trainer.ranks[0].state is None or version <= lived.base or version.epoch >= lived.quorum.id:
                 continue
             if (trainer.name, trainer.incarnation) not in before:
-                continue  # rule 4 asks the members of the last epoch only
+                continue  # rule 4 asks the members of the last quorum only
             if version.step - lived.base.step > 1 and trainer.incarnation not in gone:
-                disjoint = not set(before) & {(s.replica_id, s.incarnation) for s in lived.epoch.seats}
+                disjoint = not set(before) & {(s.replica_id, s.incarnation) for s in lived.quorum.seats}
                 raise Violation(
                     "I3" if disjoint else "I1",
-                    f"epoch {lived.epoch.id} starts from {lived.base}, {trainer.name} lives with {version}",
+                    f"quorum {lived.quorum.id} starts from {lived.base}, {trainer.name} lives with {version}",
                 )

@@ -137,7 +137,7 @@ def _slow_watch(job: Job, replica: Replica, seconds: float) -> None:
 
 
 def _slow_members(job: Job, replica: Replica, seconds: float) -> None:
-    """The watch of the member keys alone is slow: epochs name members that are not yet known."""
+    """The watch of the member keys alone is slow: quorums name members that are not yet known."""
     if replica.keeper is not None and replica.keeper.alive:
         for stream in replica.keeper.streams():
             if stream.sections == ("members",):

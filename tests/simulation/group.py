@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from simulation.world import World
 
-from ftkit.core.model import Epoch
+from ftkit.core.model import Quorum
 
 if TYPE_CHECKING:
     from simulation.trainer import Process
@@ -45,11 +45,11 @@ class Luck:
 
 
 class Group:
-    """The process groups of one epoch, seen from all its members at once."""
+    """The process groups of one quorum, seen from all its members at once."""
 
-    def __init__(self, world: World, epoch: Epoch, luck: Luck) -> None:
+    def __init__(self, world: World, quorum: Quorum, luck: Luck) -> None:
         """Nobody has come yet."""
-        self.world, self.epoch, self.luck = world, epoch, luck
+        self.world, self.quorum, self.luck = world, quorum, luck
         self.members: dict[str, Process] = {}
         self.left: set[str] = set()
         self.closed: set[str] = set()
@@ -68,7 +68,7 @@ class Group:
 
     def _try(self, kind: Hashable) -> None:
         barrier = self.barriers[kind]
-        seats = [s.replica_id for s in self.epoch.seats]
+        seats = [s.replica_id for s in self.quorum.seats]
         if barrier.done or self.left or len(barrier.arrived) < len(seats):
             return
         present = [self.members[r] for r in seats]

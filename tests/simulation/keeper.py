@@ -16,7 +16,7 @@ from simulation.fake_etcd import FOR_ALL, FOR_PROPOSERS, Lease, Stream
 from simulation.world import Pipe
 
 from ftkit.core import events as ev
-from ftkit.core.model import Abort, Epoch, number_by_time
+from ftkit.core.model import Abort, Quorum, number_by_time
 from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
 
@@ -145,7 +145,7 @@ class Keeper:
         else:
             self.work()
 
-    def hear_hello(self, place: int, running: Epoch | None) -> None:
+    def hear_hello(self, place: int, running: Quorum | None) -> None:
         """A rank connects."""
         if self.alive:
             hello = Hello(rank=place, pid=1, host=f"host-{self.name}", transport="", running=running)
@@ -225,8 +225,8 @@ class Keeper:
             self._request(lambda g: self._depart(effect), self._gone)
         elif isinstance(effect, ev.PutAbort):
             self._request(lambda g: self._put_abort(effect.abort), lambda result: None)
-        elif isinstance(effect, ev.PutEpoch):
-            self._request(lambda g: self._put_epoch(effect), self._proposed)
+        elif isinstance(effect, ev.PutQuorum):
+            self._request(lambda g: self._put_quorum(effect), self._proposed)
         elif isinstance(effect, ev.AckControl):
             key = f"control/{effect.what}/{self.name}"
             self._request(lambda g: self.etcd.delete(key), lambda result: None)
@@ -327,13 +327,13 @@ class Keeper:
         if stands is None or stands.epoch < abort.epoch:  # type: ignore[attr-defined]
             self.etcd.put("abort", abort)
 
-    def _put_epoch(self, effect: ev.PutEpoch) -> object:
+    def _put_quorum(self, effect: ev.PutQuorum) -> object:
         if self.etcd.revision_of("epoch") != effect.revision:
             return "changed"
         if any(self.etcd.get(f"members/{r}") is not None for r in effect.absent):
             return "changed"
         number = number_by_time(TODAY + self.world.now) if effect.by_time else 0
-        self.etcd.put("epoch", msgspec.structs.replace(effect.epoch, id=max(effect.epoch.id, number)))
+        self.etcd.put("epoch", msgspec.structs.replace(effect.quorum, id=max(effect.quorum.id, number)))
         return "put"
 
     def _proposed(self, result: object) -> None:

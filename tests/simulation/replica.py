@@ -13,7 +13,7 @@ from simulation.world import World
 
 from ftkit.core import events as ev
 from ftkit.core.machine import Member
-from ftkit.core.model import FRESH, Epoch, Policy, Version
+from ftkit.core.model import FRESH, Policy, Quorum, Version
 
 FREEZE_GRACE_S = 0.4
 
@@ -54,9 +54,9 @@ class Job:
         replica.start()
         return replica
 
-    def group(self, epoch: Epoch, place: int) -> Group:
-        """Return what connects the ranks of one place in an epoch; two epochs of one number have two."""
-        return self._groups.setdefault((epoch.id, epoch.seats, place), Group(self.world, epoch, self.luck))
+    def group(self, quorum: Quorum, place: int) -> Group:
+        """Return what connects the ranks of one place in a quorum; two quorums of one number have two."""
+        return self._groups.setdefault((quorum.id, quorum.seats, place), Group(self.world, quorum, self.luck))
 
     def can_talk(self, a: Process, b: Process) -> bool:
         """Whether two members can reach each other."""

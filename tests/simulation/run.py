@@ -22,7 +22,7 @@ TTL_S = 1.0
 PEACE_S = 60.0
 """I6: so long after the last fault everybody must be at work again."""
 STEPS_IN_PEACE = 3
-EPOCHS_PER_CAUSE = 6
+QUORUMS_PER_CAUSE = 6
 MOST_BETWEEN_COMMITS_S = 1.0
 
 POLICY = Policy(
@@ -60,7 +60,7 @@ class Outcome:
     violation: str = ""
     invariant: str = ""
     num_commits: int = 0
-    num_epochs: int = 0
+    num_quorums: int = 0
     num_events: int = 0
     seconds: float = 0.0
     checks: Checks | None = None
@@ -117,7 +117,7 @@ def run(
         outcome.violation = f"error: {error!r}\n{traceback.format_exc()}"
         outcome.invariant = "error"
     outcome.num_commits = len(job.checks.states) - 1
-    outcome.num_epochs, outcome.num_events = job.checks.num_epochs, world.num_events
+    outcome.num_quorums, outcome.num_events = job.checks.num_quorums, world.num_events
     outcome.seconds, outcome.story, outcome.checks = world.now, world.story, job.checks
     return outcome
 
@@ -135,7 +135,7 @@ def _play(job: Job, schedule: Schedule) -> None:
     world.run(begun + PEACE_S, lambda: world.num_events % 16 == 0 and _all_is_well(job, begun))
     if not _all_is_well(job, begun):
         raise Violation("I6", f"{PEACE_S:g} s after the last fault: {_complain(job)}")
-    _bound_epochs(job, schedule)
+    _bound_quorums(job, schedule)
     if schedule.expect == "outage":
         _no_step_lost(job)
     elif schedule.expect == "wipe":
@@ -152,8 +152,8 @@ def _no_step_lost(job: Job) -> None:
     if checks.failures:
         when, name, why = checks.failures[0]
         raise Violation("I7", f"at {when:.3f} {name} lost its step: {why}")
-    if checks.num_epochs > checks.first_fault[0]:
-        raise Violation("I7", f"{checks.num_epochs - checks.first_fault[0]} new epochs after an outage")
+    if checks.num_quorums > checks.first_fault[0]:
+        raise Violation("I7", f"{checks.num_quorums - checks.first_fault[0]} new quorums after an outage")
     if checks.longest_gap > MOST_BETWEEN_COMMITS_S:
         raise Violation("I7", f"no commit for {checks.longest_gap:.2f} s")
 
@@ -162,12 +162,12 @@ def _nothing_forgotten(job: Job) -> None:
     """I8: who was at work when etcd lost its data goes on from there, newcomers or not."""
     checks = job.checks
     assert checks.first_fault is not None, "there was a fault"
-    num_epochs, steps = checks.first_fault
+    num_quorums, steps = checks.first_fault
     for trainer in job.trainers():
         if trainer.version.step < steps.get(trainer.incarnation, 0):
             raise Violation("I8", f"{trainer.name} went back to {trainer.version}")
-    if checks.num_epochs > num_epochs + 10:
-        raise Violation("I8", f"{checks.num_epochs - num_epochs} epochs written after a wipe")
+    if checks.num_quorums > num_quorums + 10:
+        raise Violation("I8", f"{checks.num_quorums - num_quorums} quorums written after a wipe")
 
 
 def _all_is_well(job: Job, since: float) -> bool:
@@ -178,13 +178,13 @@ def _all_is_well(job: Job, since: float) -> bool:
     trainers = [r.trainer for r in replicas]
     if any(t is None or not t.alive for t in trainers):
         return False
-    at_work = [t for t in trainers if t is not None and t.epoch is not None]
+    at_work = [t for t in trainers if t is not None and t.quorum is not None]
     room = job.policy.max_replicas or len(trainers)
     if len(at_work) < min(room, len(trainers)):
         return len(trainers) < job.policy.min_replicas
-    if len({(t.epoch.id, t.epoch.seats) for t in at_work if t.epoch is not None}) != 1:
+    if len({(t.quorum.id, t.quorum.seats) for t in at_work if t.quorum is not None}) != 1:
         return False
-    lived = job.checks.lived.get((at_work[0].epoch.id, at_work[0].epoch.seats))  # type: ignore[union-attr]
+    lived = job.checks.lived.get((at_work[0].quorum.id, at_work[0].quorum.seats))  # type: ignore[union-attr]
     return lived is not None and sum(when > since for when in lived.commits.values()) >= STEPS_IN_PEACE
 
 
@@ -195,16 +195,16 @@ def _complain(job: Job) -> str:
         if trainer is None or not trainer.alive:
             parts.append(f"{replica.name} is {'off' if not replica.wanted else 'dead'}")
         else:
-            ranks = [f"{p.rank.phase.name} in {p.rank.epoch and p.rank.epoch.id}" for p in trainer.ranks]
+            ranks = [f"{p.rank.phase.name} in {p.rank.quorum and p.rank.quorum.id}" for p in trainer.ranks]
             parts.append(f"{replica.name} {', '.join(ranks)} at {trainer.version}")
-    return "; ".join(parts) + f"; {job.checks.num_epochs} epochs"
+    return "; ".join(parts) + f"; {job.checks.num_quorums} quorums"
 
 
-def _bound_epochs(job: Job, schedule: Schedule) -> None:
-    """No livelock: each fault may cost some epochs, not an avalanche of them."""
+def _bound_quorums(job: Job, schedule: Schedule) -> None:
+    """No livelock: each fault may cost some quorums, not an avalanche of them."""
     causes = len(schedule.faults) + schedule.num_replicas + job.luck.hits
-    if job.checks.num_epochs > EPOCHS_PER_CAUSE * causes:
-        raise Violation("I6", f"livelock: {job.checks.num_epochs} epochs for {causes} causes")
+    if job.checks.num_quorums > QUORUMS_PER_CAUSE * causes:
+        raise Violation("I6", f"livelock: {job.checks.num_quorums} quorums for {causes} causes")
 
 
 def draw_any(seed: int) -> Schedule:
@@ -264,7 +264,7 @@ def draw_wipe(seed: int) -> Schedule:
 
 
 def draw_join(seed: int) -> Schedule:
-    """Draw a schedule in which something strikes while an epoch ends, as there are newcomers."""
+    """Draw a schedule in which something strikes while a quorum ends, as there are newcomers."""
     rng = random.Random(f"join {seed}")
     num = rng.choice((1, 2, 2, 3, 3, 4))
     faults = []
@@ -325,7 +325,7 @@ def draw_planned(seed: int) -> Schedule:
 
 
 def draw_takeover(seed: int) -> Schedule:
-    """Draw a schedule in which all members of an epoch are away, perhaps for long enough to be replaced.
+    """Draw a schedule in which all members of a quorum are away, perhaps for long enough to be replaced.
 
     A newcomer waits for its chance; it may itself lose sight of etcd while they come back.
     """

@@ -30,7 +30,7 @@ from ftkit.core import drift, heal_plan, machine, proposing, quorum, rank, seen,
 from ftkit.core import events as ev
 from ftkit.core.loop import Loop
 from ftkit.core.machine import Member
-from ftkit.core.model import BROKEN, Epoch, Policy, Version
+from ftkit.core.model import BROKEN, Policy, Quorum, Version
 from ftkit.core.rank import Phase, Rank
 
 MOST_SEEDS = 1500
@@ -38,8 +38,8 @@ MOST_SEEDS = 1500
 Plant = Callable[[pytest.MonkeyPatch], None]
 
 
-def forget_the_epoch_of_the_last_commit(patch: pytest.MonkeyPatch) -> None:
-    """A version is named by the epoch that the member came from, not by the one it commits in."""
+def forget_the_quorum_of_the_last_commit(patch: pytest.MonkeyPatch) -> None:
+    """A version is named by the quorum that the member came from, not by the one it commits in."""
     original = Rank.applied
 
     def applied(self: Rank) -> None:
@@ -51,22 +51,22 @@ def forget_the_epoch_of_the_last_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def propose_without_compare(patch: pytest.MonkeyPatch) -> None:
-    """The epoch is put whatever stands there."""
+    """The quorum is put whatever stands there."""
 
-    def put_epoch(self: keeper.Keeper, effect: ev.PutEpoch) -> object:
-        self.etcd.put("epoch", effect.epoch)
+    def put_quorum(self: keeper.Keeper, effect: ev.PutQuorum) -> object:
+        self.etcd.put("epoch", effect.quorum)
         return "put"
 
-    patch.setattr(keeper.Keeper, "_put_epoch", put_epoch)
+    patch.setattr(keeper.Keeper, "_put_quorum", put_quorum)
 
 
 def skip_rule_4(patch: pytest.MonkeyPatch) -> None:
-    """Whoever is there forms an epoch, whatever became of the members of the last one."""
+    """Whoever is there forms a quorum, whatever became of the members of the last one."""
     patch.setattr(quorum, "_wait_to_replace", lambda *_: None)
 
 
 def take_over_without_waiting_for_the_state(patch: pytest.MonkeyPatch) -> None:
-    """One member of the epoch is enough to go on, even one that has just begun to heal."""
+    """One member of the quorum is enough to go on, even one that has just begun to heal."""
     wait = quorum._wait_to_replace
 
     def impatient(view: Any, unproven: Any, policy: Policy, now: float, begun: float | None) -> Any:
@@ -76,7 +76,7 @@ def take_over_without_waiting_for_the_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_ticket_counts_only_once_it_is_written(patch: pytest.MonkeyPatch) -> None:
-    """Who alone holds the newest state proposes an epoch without itself, since etcd lacks its ticket."""
+    """Who alone holds the newest state proposes a quorum without itself, since etcd lacks its ticket."""
     patch.setattr(seen.Seen, "note_own", lambda self, ticket, now: None)
 
 
@@ -86,7 +86,7 @@ def no_fence(patch: pytest.MonkeyPatch) -> None:
 
 
 def trust_a_lease_before_the_watches(patch: pytest.MonkeyPatch) -> None:
-    """Whose lease is renewed goes on, although it has yet to see which epoch is the current one."""
+    """Whose lease is renewed goes on, although it has yet to see which quorum is the current one."""
 
     def holds_keys(self: keeper.Keeper) -> bool:
         return self.lease is not None and f"members/{self.name}" in self.lease.keys
@@ -97,7 +97,7 @@ def trust_a_lease_before_the_watches(patch: pytest.MonkeyPatch) -> None:
 def trust_old_news(patch: pytest.MonkeyPatch) -> None:
     """Time goes on counting while etcd is silent, and nobody looks whether the missing are back."""
 
-    handle, put = Member.handle, keeper.Keeper._put_epoch
+    handle, put = Member.handle, keeper.Keeper._put_quorum
     patch.setattr(
         Member,
         "handle",
@@ -106,12 +106,12 @@ def trust_old_news(patch: pytest.MonkeyPatch) -> None:
         ),
     )
     patch.setattr(
-        keeper.Keeper, "_put_epoch", lambda self, e: put(self, msgspec.structs.replace(e, absent=()))
+        keeper.Keeper, "_put_quorum", lambda self, e: put(self, msgspec.structs.replace(e, absent=()))
     )
 
 
 def believe_an_older_record(patch: pytest.MonkeyPatch) -> None:
-    """A member key that shows another incarnation is proof, even if it is older than the epoch."""
+    """A member key that shows another incarnation is proof, even if it is older than the quorum."""
     patch.setattr(seen.Seen, "_is_behind", lambda self, name: False)
 
 
@@ -120,19 +120,19 @@ def compare_versions_by_step(patch: pytest.MonkeyPatch) -> None:
     original = rank.plan
 
     def by_step(
-        epoch: Epoch, replica_id: str, *, versions: Sequence[Version], init_sync: bool = True
+        quorum: Quorum, replica_id: str, *, versions: Sequence[Version], init_sync: bool = True
     ) -> heal_plan.Plan:
         level = max(v.epoch for v in versions)
         flat = [Version(level, v.step) for v in versions]
-        made = original(epoch, replica_id, versions=flat, init_sync=init_sync)
+        made = original(quorum, replica_id, versions=flat, init_sync=init_sync)
         best = max(v for v in versions if v.step == made.version.step)
         return msgspec.structs.replace(made, version=best)
 
     patch.setattr(rank, "plan", by_step)
 
 
-def enter_the_next_epoch_when_one_is_ready(patch: pytest.MonkeyPatch) -> None:
-    """Who has met the members of the next epoch enters it, whether or not the others have."""
+def enter_the_next_quorum_when_one_is_ready(patch: pytest.MonkeyPatch) -> None:
+    """Who has met the members of the next quorum enters it, whether or not the others have."""
     original = Rank.conclude
 
     def conclude(self: Rank, outcome: Sequence[int]) -> bool:
@@ -184,7 +184,7 @@ def a_rank_goes_on_without_another_one_of_its_group(patch: pytest.MonkeyPatch) -
 
 
 def one_rank_of_a_group_saves_its_step(patch: pytest.MonkeyPatch) -> None:
-    """It waits for an epoch while another, whose step is lost, waits for it at the vote."""
+    """It waits for a quorum while another, whose step is lost, waits for it at the vote."""
     original = Rank.apply_group_status
 
     def apply(self: Rank, words: Sequence[int], now: float) -> None:
@@ -220,7 +220,7 @@ def half_healed_member_votes(patch: pytest.MonkeyPatch) -> None:
 
 
 def broken_state_is_a_source(patch: pytest.MonkeyPatch) -> None:
-    """An epoch is formed although nobody has a whole state, and its members go on with what they have."""
+    """A quorum is formed although nobody has a whole state, and its members go on with what they have."""
     patch.setattr(quorum, "FRESH", BROKEN)
     patch.setattr(rank, "FRESH", BROKEN)
 
@@ -258,29 +258,29 @@ def effects_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
 
 
 def tickets_are_not_renewed(patch: pytest.MonkeyPatch) -> None:
-    """A member that an epoch leaves out waits for the next one without asking for it."""
+    """A member that a quorum leaves out waits for the next one without asking for it."""
     original = Member._renew_ticket
     patch.setattr(Member, "_renew_ticket", lambda self: original(self) if self.ticket is None else None)
 
 
-def epochs_are_formed_for_nobody(patch: pytest.MonkeyPatch) -> None:
-    """A member over the limit of max_replicas makes the others form an epoch at each step."""
+def quorums_are_formed_for_nobody(patch: pytest.MonkeyPatch) -> None:
+    """A member over the limit of max_replicas makes the others form a quorum at each step."""
     original = proposing.follow
 
     def tactless(
-        view: quorum.View, running: Epoch, version: Version, policy: Policy, now: float, *, begun: float
+        view: quorum.View, running: Quorum, version: Version, policy: Policy, now: float, *, begun: float
     ) -> Any:
         answer = original(view, running, version, policy, now, begun=begun)
         if isinstance(answer, quorum.Wait) and answer.reason == "nobody can join yet" and not answer.until:
             seats = tuple(s._replace(version=version) for s in running.seats)
-            return quorum.Propose(id=quorum.epoch_id(view) + 1, seats=seats, reason="", after=running.id)
+            return quorum.Propose(id=quorum.quorum_id(view) + 1, seats=seats, reason="", after=running.id)
         return answer
 
     patch.setattr(proposing, "follow", tactless)
 
 
 def wish_that_crosses_an_offer_counts(patch: pytest.MonkeyPatch) -> None:
-    """Ranks that asked again run in the epoch that was on its way, their machine in the next."""
+    """Ranks that asked again run in the quorum that was on its way, their machine in the next."""
     original = Member._on_want
     patch.setattr(
         Member,
@@ -290,10 +290,10 @@ def wish_that_crosses_an_offer_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 def suspects_are_taken_for_dead(patch: pytest.MonkeyPatch) -> None:
-    """A member key that vanishes ends the epoch, proof or no proof."""
+    """A member key that vanishes ends the quorum, proof or no proof."""
     original = machine.end_of
 
-    def hasty(seen_: seen.Seen, replica_id: str, running: Epoch, *rest: Any, **more: Any) -> str | None:
+    def hasty(seen_: seen.Seen, replica_id: str, running: Quorum, *rest: Any, **more: Any) -> str | None:
         gone = [s.replica_id for s in running.seats if s.replica_id not in seen_.members]
         return original(seen_, replica_id, running, *rest, **more) or (
             f"{gone[0]} vanished" if gone else None
@@ -302,25 +302,25 @@ def suspects_are_taken_for_dead(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(machine, "end_of", hasty)
 
 
-def wiped_epoch_is_not_put_back(patch: pytest.MonkeyPatch) -> None:
-    """Who runs in an epoch that etcd has forgotten does not remind it."""
-    patch.setattr(Member, "_restore_epoch", lambda self: False)
+def wiped_quorum_is_not_put_back(patch: pytest.MonkeyPatch) -> None:
+    """Who runs in a quorum that etcd has forgotten does not remind it."""
+    patch.setattr(Member, "_restore_quorum", lambda self: False)
 
 
-def number_epochs_after_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """In an emptied etcd the epochs after that of the checkpoint are formed once more."""
+def number_quorums_after_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """In an emptied etcd the quorums after that of the checkpoint are formed once more."""
     patch.setattr(keeper, "number_by_time", lambda _: 0)
 
 
-def unrelated_epoch_is_taken_for_ours(patch: pytest.MonkeyPatch) -> None:
-    """In a wiped etcd, an epoch of newcomers that happens to have our number is believed to be ours."""
-    original = Member._restore_epoch
+def unrelated_quorum_is_taken_for_ours(patch: pytest.MonkeyPatch) -> None:
+    """In a wiped etcd, a quorum of newcomers that happens to have our number is believed to be ours."""
+    original = Member._restore_quorum
 
     def restore(self: Member) -> bool:
-        epoch, last = self.seen.epoch, self.last_epoch
-        return not (epoch is not None and last is not None and epoch.id == last.id) and original(self)
+        quorum, last = self.seen.quorum, self.last_quorum
+        return not (quorum is not None and last is not None and quorum.id == last.id) and original(self)
 
-    patch.setattr(Member, "_restore_epoch", restore)
+    patch.setattr(Member, "_restore_quorum", restore)
 
 
 def several(draw: Callable[..., Schedule], **more: Any) -> Callable[[], Iterable[Schedule]]:
@@ -359,7 +359,7 @@ REPLACED = scripted(
     num_replicas=1,
     max_replicas=1,
 )
-"""A member is started again and forms an epoch, while a spare has yet to hear that it was gone."""
+"""A member is started again and forms a quorum, while a spare has yet to hear that it was gone."""
 
 CROSSING = scripted(
     Fault(3.0, "isolate", 1, 6.0),
@@ -367,7 +367,7 @@ CROSSING = scripted(
     Fault(3.1, "busy keeper", 0, 8.0),
     num_replicas=2,
 )
-"""A member is lost; the other's ranks ask once more while the next epoch is on its way to them."""
+"""A member is lost; the other's ranks ask once more while the next quorum is on its way to them."""
 
 MUTE = scripted(
     Fault(3.5, "bad updates", 0, 5.0),
@@ -392,7 +392,7 @@ CLASH = scripted(
     num_replicas=1,
     expect="wipe",
 )
-"""Etcd loses epoch 1, and a newcomer that knows nothing of it forms an epoch 1 of its own."""
+"""Etcd loses quorum 1, and a newcomer that knows nothing of it forms a quorum 1 of its own."""
 
 ANY = several(draw_any)
 TAKEOVERS = several(draw_takeover)
@@ -402,7 +402,7 @@ WRITES = several(draw_schedule, kinds=["lost writes", "unanswered writes", "cras
 SPLITS = several(draw_schedule, kinds=["split votes", "island", "suspend machine", "isolate", "crash"])
 
 BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
-    (forget_the_epoch_of_the_last_commit, "I1", SPLITS),
+    (forget_the_quorum_of_the_last_commit, "I1", SPLITS),
     (take_over_without_waiting_for_the_state, "I1", ONE_WHOLE),
     (a_ticket_counts_only_once_it_is_written, "I1", MUTE),
     (propose_without_compare, "I2", ANY),
@@ -412,7 +412,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (trust_old_news, "I3", RETURN),
     (believe_an_older_record, "I3", REPLACED),
     (compare_versions_by_step, "I4", SPLITS),
-    (enter_the_next_epoch_when_one_is_ready, "planned", several(draw_planned)),
+    (enter_the_next_quorum_when_one_is_ready, "planned", several(draw_planned)),
     (ranks_of_a_group_commit_one_by_one, "I1", SPLITS),
     (one_rank_of_a_group_saves_its_step, "I6", HEALS),
     (a_step_is_saved_although_somebody_has_to_heal, "I6", ANY),
@@ -424,15 +424,15 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (each_rank_of_a_group_compares_for_itself, "I10", DRIFTS),
     (effects_are_not_repeated, "I6", WRITES),
     (tickets_are_not_renewed, "I6", ANY),
-    (epochs_are_formed_for_nobody, "I6", ANY),
+    (quorums_are_formed_for_nobody, "I6", ANY),
     (a_question_is_asked_again_though_others_are_elsewhere, "I6", several(draw_questions)),
     (members_step_different_optimizers, "I1", several(draw_places)),
     (a_rank_goes_on_without_another_one_of_its_group, "I6", several(draw_places)),
     (wish_that_crosses_an_offer_counts, "I6", CROSSING),
     (suspects_are_taken_for_dead, "I7", several(draw_outage)),
-    (wiped_epoch_is_not_put_back, "I8", several(draw_wipe)),
-    (unrelated_epoch_is_taken_for_ours, "I8", CLASH),
-    (number_epochs_after_the_checkpoint, "I9", several(draw_lives)),
+    (wiped_quorum_is_not_put_back, "I8", several(draw_wipe)),
+    (unrelated_quorum_is_taken_for_ours, "I8", CLASH),
+    (number_quorums_after_the_checkpoint, "I9", several(draw_lives)),
 ]
 
 

@@ -106,18 +106,18 @@ def test_equal_seeds_tell_equal_stories() -> None:
 
 
 @pytest.mark.parametrize("num", [1, 2, 3, 5])
-def test_without_faults_there_are_as_few_epochs_as_arrivals_and_no_step_fails(num: int) -> None:
-    """No livelock: nobody who is content asks for another epoch."""
+def test_without_faults_there_are_as_few_quorums_as_arrivals_and_no_step_fails(num: int) -> None:
+    """No livelock: nobody who is content asks for another quorum."""
     for seed in range(10):
         outcome = run(Schedule(seed=seed, num_replicas=num))
         assert not outcome.violation
-        assert outcome.num_epochs <= num
+        assert outcome.num_quorums <= num
         assert outcome.checks is not None
         assert outcome.checks.num_failed == 0
 
 
 def test_a_join_costs_a_large_job_with_long_steps_the_transfer_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The epoch forms while its members compute, however many they are."""
+    """The quorum forms while its members compute, however many they are."""
     monkeypatch.setattr(trainer, "COMPUTE_S", (4.9, 5.0))
     commits: list[float] = []
 
@@ -126,7 +126,7 @@ def test_a_join_costs_a_large_job_with_long_steps_the_transfer_alone(monkeypatch
 
     outcome = run(Schedule(seed=1, num_replicas=200, window=40.0, expect="planned"), watch=note)
     assert not outcome.violation
-    assert outcome.num_epochs == 2, "some had begun when the others came"
+    assert outcome.num_quorums == 2, "some had begun when the others came"
     commits.sort()
     longest = max(later - earlier for earlier, later in itertools.pairwise(commits))
     assert 5.0 < longest < 5.0 + trainer.HEAL_MOST_S + 0.1
@@ -154,7 +154,9 @@ def test_a_member_without_word_from_etcd_stops_before_it_may_be_replaced() -> No
     outcome = run(Schedule(seed=0, num_replicas=1, faults=faults, window=20.0), keep_story=True)
     assert not outcome.violation
     fenced = next(when for when, _, what in outcome.story if "no word from etcd" in what)
-    replaced = next(when for when, who, what in outcome.story if who == "etcd" and what.startswith("epoch 2"))
+    replaced = next(
+        when for when, who, what in outcome.story if who == "etcd" and what.startswith("quorum 2")
+    )
     assert 3.0 + POLICY.outage_grace <= fenced < replaced
 
 
@@ -182,7 +184,7 @@ def test_the_simulation_has_seen_what_it_is_for() -> None:
     """A simulation in which nothing happens proves nothing."""
     tales = [what for seed in range(250) for _, _, what in run(draw_any(seed), keep_story=True).story]
     for happening in (
-        "hears of epoch",
+        "hears of quorum",
         "salvages its step",
         "healed to",
         "finds that",
@@ -193,7 +195,7 @@ def test_the_simulation_has_seen_what_it_is_for() -> None:
         "as planned",
         "is gone: SIGKILL",
         "was started again",
-        "superseded by epoch",
+        "superseded by quorum",
         "keeper is killed",
         "back without its data",
     ):
@@ -203,5 +205,5 @@ def test_the_simulation_has_seen_what_it_is_for() -> None:
 def test_a_story_can_be_told() -> None:
     """The story of a failing seed is for people."""
     outcome = run(draw_schedule(1), keep_story=True)
-    assert "wants an epoch" in str(outcome)
+    assert "wants a quorum" in str(outcome)
     assert str(outcome).endswith("all is well")

@@ -16,7 +16,7 @@ from simulation.world import Pipe, Violation
 
 from ftkit.core import events as ev
 from ftkit.core.drift import digest_of
-from ftkit.core.model import BROKEN, Epoch, Record, Version
+from ftkit.core.model import BROKEN, Quorum, Record, Version
 from ftkit.core.rank import Phase, Rank
 
 if TYPE_CHECKING:
@@ -57,10 +57,10 @@ class Trainer:
         return min(process.rank.version for process in self.ranks)
 
     @property
-    def epoch(self) -> Epoch | None:
-        """The epoch in which the group trains; None when it does not."""
+    def quorum(self) -> Quorum | None:
+        """The quorum in which the group trains; None when it does not."""
         at_work = (Phase.READY, Phase.COMPUTING, Phase.VOTING, Phase.APPLYING)
-        return self.ranks[0].rank.epoch if self.ranks[0].rank.phase in at_work else None
+        return self.ranks[0].rank.quorum if self.ranks[0].rank.phase in at_work else None
 
     @property
     def leaves(self) -> bool:
@@ -73,7 +73,7 @@ class Trainer:
         return self.ranks[0].num_commits
 
     def start(self) -> None:
-        """Ask for the first epoch."""
+        """Ask for the first quorum."""
         for process in self.ranks:
             process.boundary()
 
@@ -146,7 +146,7 @@ class Process:
     """One rank: it drives the real `Rank`."""
 
     def __init__(self, trainer: Trainer, place: int, version: Version, state: int) -> None:
-        """Stand outside of any epoch."""
+        """Stand outside of any quorum."""
         job = trainer.replica.job
         self.trainer, self.place = trainer, place
         self.replica, self.world, self.name = trainer.replica, trainer.world, trainer.name
@@ -163,29 +163,29 @@ class Process:
         """Whether its state may differ from the others', which nobody has compared it with yet."""
         self.group: Group | None = None
         self.next_group: Group | None = None
-        """That of the epoch that follows."""
+        """That of the quorum that follows."""
         self.goodbye: ev.Goodbye | None = None
         self.inbox = Pipe(self.world)
         self.num_commits = 0
         self._to_keeper = Pipe(self.world)
         self._said: dict[type, ev.Event] = {}
         """What a new keeper has to hear again."""
-        self._last: Epoch | None = None
+        self._last: Quorum | None = None
         self._doing = ""
         """The collective that it waits in."""
         self._asked = False
-        self._mail: Epoch | None = None
-        """An offer that came while it was in another epoch, or about to ask."""
+        self._mail: Quorum | None = None
+        """An offer that came while it was in another quorum, or about to ask."""
         self._offered = 0
         self._met = True
-        """Whether the members of the last epoch have met."""
+        """Whether the members of the last quorum have met."""
         self._open = False
         """Whether the averages of the running step are there on all ranks of the group."""
         self._talks = False
         """Whether it waits for the other ranks of its group: it hears of errors when they have answered."""
         self._salvage_until = 0.0
         self._met_ahead = 0
-        self._reported_epoch = 0
+        self._reported_quorum = 0
         self._suspects: dict[int, tuple[str, ...]] = {}
         self.num_steps = 0
         """How many steps the script has begun, whether they count or not."""
@@ -225,7 +225,7 @@ class Process:
         self._doing = ""
 
     def cut(self, *, sockets_close: bool = True) -> None:
-        """Close the connections to the members of all epochs."""
+        """Close the connections to the members of all quorums."""
         for group in (self.group, self.next_group):
             if group is not None:
                 group.leave(self, sockets_close=sockets_close)
@@ -236,7 +236,7 @@ class Process:
     def connect(self, keeper: Keeper) -> None:
         """Tell a keeper who is there, and what the last one was told since the last offer."""
         self._to_keeper = Pipe(self.world)
-        self._to_keeper.send(keeper.hear_hello, self.place, self.rank.epoch or self._last)
+        self._to_keeper.send(keeper.hear_hello, self.place, self.rank.quorum or self._last)
         for message in self._said.values():
             self._to_keeper.send(keeper.hear_rank, self.place, message)
 
@@ -253,11 +253,11 @@ class Process:
         if not self.trainer.alive:
             return
         if isinstance(effect, ev.Offer):
-            self._on_offer(effect.epoch)
+            self._on_offer(effect.quorum)
         elif isinstance(effect, ev.AbortWork):
-            self.fail(effect.why, epoch=effect.epoch, left_out=effect.left_out)
+            self.fail(effect.why, quorum_id=effect.quorum_id, left_out=effect.left_out)
         elif isinstance(effect, ev.Suspects):
-            self._suspects[effect.epoch] = effect.names
+            self._suspects[effect.quorum_id] = effect.names
             if self._suspicious():
                 self.later(SUSPECT_S, self._lose_patience, self._doing, "the collective stands still")
         elif isinstance(effect, ev.Leave):
@@ -267,27 +267,27 @@ class Process:
                 self.boundary()
 
     def _suspicious(self) -> bool:
-        epoch = self.rank.epoch
-        return epoch is not None and bool(self._suspects.get(epoch.id)) and not self.rank.joins
+        quorum = self.rank.quorum
+        return quorum is not None and bool(self._suspects.get(quorum.id)) and not self.rank.joins
 
-    def _on_offer(self, epoch: Epoch) -> None:
-        self._offered = max(self._offered, epoch.id)
-        if self.rank.epoch is None:
-            self._mail = epoch
+    def _on_offer(self, quorum: Quorum) -> None:
+        self._offered = max(self._offered, quorum.id)
+        if self.rank.quorum is None:
+            self._mail = quorum
             if self._asked:
                 self._end_task()
                 self._ask()  # takes it, or asks again if it is of no use
             return
-        if not self.rank.offer(epoch):
-            self._mail = epoch  # it is about to leave the epoch, and to ask
+        if not self.rank.offer(quorum):
+            self._mail = quorum  # it is about to leave the quorum, and to ask
             return
-        self.world.say(self.name, "hears of epoch %d", epoch.id)
-        if epoch.seat(self.name) is None:
-            self._met_ahead = epoch.id
+        self.world.say(self.name, "hears of quorum %d", quorum.id)
+        if quorum.seat(self.name) is None:
+            self._met_ahead = quorum.id
             return
         if self.next_group is not None:
             self.next_group.leave(self)
-        self.next_group = self.replica.job.group(epoch, self.place)
+        self.next_group = self.replica.job.group(quorum, self.place)
         self.next_group.arrive("meet", self, [0])
 
     # -- what is next ---------------------------------------------------------------------------------
@@ -303,10 +303,10 @@ class Process:
         self._talks = False
         rank = self.rank
         rank.apply_group_status(words, self.world.now)
-        if rank.epoch is None:
+        if rank.quorum is None:
             self.cut()
         else:
-            self._last = rank.epoch
+            self._last = rank.quorum
         if rank.error and rank.phase in (Phase.MEETING, Phase.HEALING):
             self.boundary()  # not in COMPARING: the other ranks of the group wait there for what it holds
             return
@@ -321,17 +321,17 @@ class Process:
         }
         acts[rank.phase]()
 
-    def fail(self, why: str, *, epoch: int = 0, left_out: bool = False) -> None:
-        """The epoch is over: end the work in flight."""
+    def fail(self, why: str, *, quorum_id: int = 0, left_out: bool = False) -> None:
+        """The quorum is over: end the work in flight."""
         joins = self.rank.joins
-        news = self.rank.fail(why, epoch=epoch, left_out=left_out)
+        news = self.rank.fail(why, quorum_id=quorum_id, left_out=left_out)
         if news:
-            self.world.say(self.name, "gives epoch up: %s", why)
+            self.world.say(self.name, "gives quorum up: %s", why)
             self.cut()
             if not joins:
                 self.replica.job.checks.failed(self, why)
-            if len(self.trainer.ranks) > 1 and self.rank.epoch is not None:
-                self.tell(ev.Failed(self.rank.epoch.id, why))
+            if len(self.trainer.ranks) > 1 and self.rank.quorum is not None:
+                self.tell(ev.Failed(self.rank.quorum.id, why))
         phase = self.rank.phase
         if self._doing == "ask":
             if self.rank.error:
@@ -345,7 +345,7 @@ class Process:
                 self.boundary()
 
     def _salvage_step(self) -> None:
-        """The epoch is over in the middle of a step: agree with the other ranks on whether to save that."""
+        """The quorum is over in the middle of a step: agree with the other ranks on whether to save that."""
         self._end_task()
         if self._open:  # averages have been handed out
             self.later(self.world.between(0.0, 0.1), self._counted, None)
@@ -362,11 +362,11 @@ class Process:
     def _decide(self, words: list[int]) -> None:
         """Go on with the step if all ranks have their averages; else save it, or lose it, together."""
         self._talks = False
-        epoch = self.rank.epoch
+        quorum = self.rank.quorum
         self.rank.apply_group_status(words, self.world.now)
         if self.rank.resumes:
-            if epoch is not None:
-                self._last = epoch
+            if quorum is not None:
+                self._last = quorum
             self.cut()
             self._salvage_until = self.world.now + SALVAGE_S
             self.boundary()
@@ -386,12 +386,12 @@ class Process:
             self._end_step()
             self.boundary()
 
-    # -- into an epoch --------------------------------------------------------------------------------
+    # -- into a quorum --------------------------------------------------------------------------------
 
     def _ask(self) -> None:
-        epoch, self._mail = self._mail, None
-        if epoch is not None and self.rank.offer(epoch):
-            self._last, self._asked = epoch, False
+        quorum, self._mail = self._mail, None
+        if quorum is not None and self.rank.offer(quorum):
+            self._last, self._asked = quorum, False
             self._said = {k: m for k, m in self._said.items() if k is ev.Leaving}
             self.boundary()
             return
@@ -400,7 +400,7 @@ class Process:
             return
         self._asked = True
         want = self.rank.want(offered=self._offered, unreached=self._unreached())
-        self.world.say(self.name, "wants an epoch at %s (%s)", want.version, want.failed)
+        self.world.say(self.name, "wants a quorum at %s (%s)", want.version, want.failed)
         self.tell(want)
         if self.rank.resumes:
             self.later(max(self._salvage_until - self.world.now, 0.0), self._give_step_up)
@@ -411,7 +411,7 @@ class Process:
             self.later(HOPELESS_S, self._despair)
 
     def _unreached(self) -> tuple[str, ...]:
-        """Name the members of the epoch that came to nothing whose machines do not answer."""
+        """Name the members of the quorum that came to nothing whose machines do not answer."""
         if self._met or self._last is None:
             return ()
         job = self.replica.job
@@ -419,7 +419,7 @@ class Process:
         return tuple(r.name for r in others if not job.islands_meet(self.name, r.name) or r.machine_frozen)
 
     def _look_around(self, unreached: tuple[str, ...]) -> None:
-        """While waiting for an epoch, find out whether those who did not answer do so now."""
+        """While waiting for a quorum, find out whether those who did not answer do so now."""
         if unreached != self._unreached():
             self._ask()
         else:
@@ -430,10 +430,10 @@ class Process:
         self.replica.crash()
 
     def _meet(self) -> None:
-        epoch = self.rank.epoch
-        assert epoch is not None, "there is somebody to meet"
-        self.group, self.next_group = self.replica.job.group(epoch, self.place), None
-        self._met = self._met_ahead == epoch.id
+        quorum = self.rank.quorum
+        assert quorum is not None, "there is somebody to meet"
+        self.group, self.next_group = self.replica.job.group(quorum, self.place), None
+        self._met = self._met_ahead == quorum.id
         if self._met:
             self._greet()
         else:
@@ -445,12 +445,12 @@ class Process:
         self._collect("greet", deadline, self.rank.greeting())
 
     def _greeted(self, greetings: list[int]) -> None:
-        epoch = self.rank.epoch
-        assert epoch is not None, "its members were met"
+        quorum = self.rank.quorum
+        assert quorum is not None, "its members were met"
         plan = self.rank.met(greetings)
-        self.replica.job.checks.enter(self, epoch, plan)
-        if epoch.after:
-            self.tell(ev.Entered(epoch.id))
+        self.replica.job.checks.enter(self, quorum, plan)
+        if quorum.after:
+            self.tell(ev.Entered(quorum.id))
         self.boundary()
 
     def drift(self) -> None:
@@ -543,8 +543,8 @@ class Process:
         self._collect(("grads", self.rank.version.step), COLLECTIVE_S)
 
     def _vote(self) -> None:
-        epoch, step = self.rank.epoch, self.rank.version.step
-        assert epoch is not None, "a vote needs an epoch"
+        quorum, step = self.rank.quorum, self.rank.version.step
+        assert quorum is not None, "a vote needs a quorum"
         following = self.rank.following
         ready = following is not None and self._met_ahead == following.id
         digest = digest_of([self.state or 0]) if self.rank.compares() else 0
@@ -557,7 +557,7 @@ class Process:
         )
         if ballot[0] == 0:
             self.replica.job.checks.voted_ok(self)
-            self._pending = mix(self.state, epoch, step, place)
+            self._pending = mix(self.state, quorum, step, place)
         self._collect(("vote", step), COLLECTIVE_S, ballot)
 
     def _counted(self, reduced: list[int] | None) -> None:
@@ -571,8 +571,8 @@ class Process:
         self.trainer.agree("vote", self, self.rank.count(reduced), self._conclude)
 
     def _conclude(self, outcome: list[int]) -> None:
-        epoch = self.rank.epoch
-        assert epoch is not None, "there was a vote"
+        quorum = self.rank.quorum
+        assert quorum is not None, "there was a vote"
         if not self.rank.conclude(outcome):
             self.boundary()
             return
@@ -591,10 +591,10 @@ class Process:
         before, version, self.state = self.state, self.rank.version, self._pending
         self.rank.applied()
         self.num_commits += 1
-        job.checks.commit(self, epoch, version, before)
-        if self._reported_epoch != epoch.id:
-            self._reported_epoch = epoch.id
-            self.tell(ev.Entered(epoch.id, self.rank.version))
+        job.checks.commit(self, quorum, version, before)
+        if self._reported_quorum != quorum.id:
+            self._reported_quorum = quorum.id
+            self.tell(ev.Entered(quorum.id, self.rank.version))
         self._question = 0 if self.rank.version.step % 5 else job.num_questions
         self._ask_others()
 
@@ -656,7 +656,7 @@ class Process:
         self._end_task()
         self._doing = kind if isinstance(kind, str) else kind[0]
         if self.group is None or self.rank.error:  # aborted in this moment
-            self.later(0.0, self.fail, "the epoch is over")
+            self.later(0.0, self.fail, "the quorum is over")
             return
         self.group.arrive(kind, self, ballot or [0])
         if deadline is not None:
@@ -670,7 +670,7 @@ class Process:
 
     def _on_error(self, why: str) -> None:
         if self._doing == "ask" and self.group is not None:  # that of the last step, which may be over
-            self.rank.fail(why, epoch=self.group.epoch.id)
+            self.rank.fail(why, quorum_id=self.group.quorum.id)
             self._hear(answer=False)
         else:
             self.fail(why)
@@ -680,8 +680,8 @@ class Process:
         if group is self.next_group:
             self.next_group.leave(self)
             self.next_group = None
-            if self.rank.must_meet(group.epoch):
-                self.fail(f"{self.name} could not meet epoch {group.epoch.id}")
+            if self.rank.must_meet(group.quorum):
+                self.fail(f"{self.name} could not meet quorum {group.quorum.id}")
             return
         if group is self.group and self._doing == (kind if isinstance(kind, str) else kind[0]):
             self._on_error(f"{self._doing}: {why}")
@@ -689,7 +689,7 @@ class Process:
     def on_result(self, group: Group, kind: str | tuple[str, int], result: list[int]) -> None:
         """The collective has completed; go on to what follows it."""
         if group is self.next_group and kind == "meet":
-            self._met_ahead = group.epoch.id
+            self._met_ahead = group.quorum.id
         if group is not self.group:
             return
         doing = kind if isinstance(kind, str) else kind[0]
@@ -713,9 +713,9 @@ class Process:
             self._counted(result)
 
 
-def mix(state: int | None, epoch: Epoch, step: int, place: int) -> int:
+def mix(state: int | None, quorum: Quorum, step: int, place: int) -> int:
     """Return the state after a step: the history, the members, the data it saw and what it has trained."""
-    return hash((state, epoch.id, tuple(s.replica_id for s in epoch.seats), step, place))
+    return hash((state, quorum.id, tuple(s.replica_id for s in quorum.seats), step, place))
 
 
 START_STATE = 1

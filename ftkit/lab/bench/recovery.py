@@ -126,13 +126,13 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
 
 
 def wait_commits(job: LocalJob, names: Sequence[str], num: int, since: float, members: int) -> None:
-    """Wait until these groups have committed so many steps in an epoch of so many members."""
+    """Wait until these groups have committed so many steps in a quorum of so many members."""
     what = f"{', '.join(names)} to train as {members} groups"
     job.wait_for(lambda: all(len(commits(job, name, since, members)) >= num for name in names), what)
 
 
 def commits(job: LocalJob, name: str, since: float, members: int) -> list[float]:
-    """Return when a group has committed since then, in an epoch of so many members."""
+    """Return when a group has committed since then, in a quorum of so many members."""
     steps = job.history.commits(name)
     return [step.monotonic for step in steps if step.monotonic > since and len(step.members) == members]
 

@@ -37,7 +37,7 @@ def open_journal(folder: str, manager: ftkit.Manager) -> Callable[..., None]:
 
 def place_of(manager: ftkit.Manager) -> dict[str, Any]:
     """Return what a line says of the step that has ended."""
-    return {"epoch": manager.epoch, "step": manager.current_step(), "members": manager.members()}
+    return {"epoch": manager.quorum_id, "step": manager.current_step(), "members": manager.members()}
 
 
 class Net(nn.Sequential):

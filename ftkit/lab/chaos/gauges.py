@@ -51,7 +51,7 @@ class Gauges:
 MOST = {"descriptors": 20, "threads": 10, "rss_kib": 64 * 1024}
 """How much a process may grow after its start; what is open for a recovery at the last reading counts too."""
 MOST_ETCD_BYTES = 8_000_000
-"""How much etcd's database may grow: epochs, statistics and their history until it is compacted."""
+"""How much etcd's database may grow: quorums, statistics and their history until it is compacted."""
 
 
 def leaks(growth: Sequence[Growth], etcd_bytes: Sequence[int]) -> list[str]:

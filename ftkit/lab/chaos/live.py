@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from ftkit.core.model import Epoch, Record
+from ftkit.core.model import Quorum, Record
 from ftkit.dashboard.job import read
 from ftkit.errors import ConfigError, EtcdError
 from ftkit.etcd.client import Etcd
@@ -27,7 +27,7 @@ from ftkit.lab.journal import write
 from ftkit.lab.processes import Victim, keepers_of, variables_of
 
 STEADY_S = 1.0
-"""An epoch that has all members and stood for so long is no recovery any more."""
+"""A quorum that has all members and stood for so long is no recovery any more."""
 
 
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,19 +37,19 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
     """In the order of their names."""
     why_not: dict[str, str] = {}
     """Why the processes of a member are left alone; all others are here, and proven to be their member's."""
-    epoch: Epoch = Epoch(id=0, seats=())
+    epoch: Quorum = Quorum(id=0, seats=())
     """That with the number 0 stands for none."""
     committed: frozenset[object] = frozenset()
-    """The incarnations that have committed in the epoch, as their statistics tell, some seconds late."""
+    """The incarnations that have committed in the quorum, as their statistics tell, some seconds late."""
 
     @property
     def training(self) -> set[str]:
-        """The live members that are in the epoch."""
+        """The live members that are in the quorum."""
         return {m.replica_id for m in self.members if self.epoch.names(m.replica_id, m.incarnation)}
 
     @property
     def holding(self) -> set[str]:
-        """The members of the epoch that hold the state for sure: they had it, or have committed since."""
+        """The members of the quorum that hold the state for sure: they had it, or have committed since."""
         newest = max((seat.version for seat in self.epoch.seats), default=None)
         return self.training & {
             seat.replica_id
@@ -64,19 +64,19 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def settled(self) -> bool:
-        """Whether the epoch consists of exactly the live members."""
+        """Whether the quorum consists of exactly the live members."""
         return 0 < len(self.epoch.seats) == len(self.members) == len(self.training)
 
 
 def look(etcd: Etcd, job: str) -> Roster:
     """Read who is in the job; raise EtcdError when etcd does not answer."""
     found = read(etcd, job)
-    epoch = found.epoch or Roster().epoch
+    quorum = found.quorum or Roster().epoch
     return Roster(
         members=tuple(found.members.values()),
         why_not={name: reason for name, member in found.members.items() if (reason := why_not(member, job))},
-        epoch=epoch,
-        committed=frozenset(s.incarnation for s in found.stats.values() if s.epoch == epoch.id),
+        epoch=quorum,
+        committed=frozenset(s.incarnation for s in found.stats.values() if s.epoch == quorum.id),
     )
 
 
@@ -117,9 +117,9 @@ class Live:
         self.lasting.take_back()
         with contextlib.suppress(EtcdError):
             self.roster = look(self.etcd, self.job)
-        epoch = self.roster.epoch.id if self.roster.settled else 0
-        if epoch != self._settled[0]:
-            self._settled = (epoch, time.monotonic())
+        quorum_id = self.roster.epoch.id if self.roster.settled else 0
+        if quorum_id != self._settled[0]:
+            self._settled = (quorum_id, time.monotonic())
         return self.roster
 
     def ready_for(self, fault: Fault) -> bool:
@@ -127,11 +127,11 @@ class Live:
         targets, suffering = self.roster.targets, self.lasting.victims
         if not targets or (fault.victim < 0 and suffering):
             return False
-        epoch, since = self._settled
+        quorum_id, since = self._settled
         return may_strike(
             fault,
             targets[fault.victim % len(targets)].replica_id,
-            steady=epoch > 0 and time.monotonic() - since >= STEADY_S and not suffering,
+            steady=quorum_id > 0 and time.monotonic() - since >= STEADY_S and not suffering,
             suffering=suffering,
             holding=self.roster.holding,
             keep=self.keep,

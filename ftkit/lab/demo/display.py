@@ -29,7 +29,7 @@ class Narrator:
     """Turns lines of the journals into notes, each thing told once."""
 
     def __init__(self) -> None:
-        self._epoch = 0
+        self._quorum = 0
         self._started: set[str] = set()
 
     def tell(self, line: Line) -> str | None:
@@ -42,9 +42,9 @@ class Narrator:
             return f"{line.replica} {word} pid {line.pid} and joins"
         if line.type == "event" and line.kind == "healed":
             return f"{line.replica} received {line.bytes / 1e6:.1f} MB of live state in {line.seconds:.2f} s"
-        if line.type == "step" and line.committed and line.epoch > self._epoch:
-            self._epoch = line.epoch
-            return f"epoch {line.epoch} commits step {line.step}: {', '.join(line.members)}"
+        if line.type == "step" and line.committed and line.epoch > self._quorum:
+            self._quorum = line.epoch
+            return f"quorum {line.epoch} commits step {line.step}: {', '.join(line.members)}"
         if line.type == "fault":
             return f"{line.kind} to {line.replica} (pid {line.pid})"
         if line.type == "end":
@@ -128,7 +128,7 @@ class LiveDisplay(Display):
         table = Table(title="ftkit demo", title_justify="left", expand=False)
         for name in ("replica group", "state", "pid"):
             table.add_column(name, min_width=10)
-        for name in ("epoch", "step", "loss", "steps/s"):
+        for name in ("quorum", "step", "loss", "steps/s"):
             table.add_column(name, justify="right", min_width=7)
         for replica in replicas:
             state, last = state_of(history, replica), history.last_commit(replica)

@@ -24,7 +24,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     victim: str
     at: float
     epoch: int
-    """The epoch that ran then."""
+    """The quorum that ran then."""
     thawed_at: float | None = None
     """When SIGCONT was sent."""
 
@@ -53,18 +53,18 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     fault: Incident
     survivors: tuple[str, ...]
     detected_ms: float | None
-    """The first survivor gave up the running epoch."""
+    """The first survivor gave up the running quorum."""
     aborted_ms: float | None
-    """No survivor had work in flight any more: it was cut, or had ended when the next epoch was asked for."""
+    """No survivor had work in flight: it was aborted, or had ended when the next quorum was asked for."""
     epoch_ms: float | None
-    """A survivor was told the next epoch."""
+    """A survivor was told the next quorum."""
     configured_ms: float | None
     """All survivors had met in it."""
     first_commit_ms: float | None
     """All survivors had committed a step in it."""
     epoch: int | None
     pause_ms: dict[str, float]
-    """At each survivor: from its last commit in the old epoch to the first one in the new."""
+    """At each survivor: from its last commit in the old quorum to the first one in the new."""
     repeated_steps: int
     """Attempts that were not committed, of the survivor that had most."""
     back: Return | None
@@ -88,8 +88,8 @@ def incidents(history: History) -> list[Incident]:
         still = found[-1] if found and found[-1].thawed_at is None else None
         if still is not None and still.kind == "SIGSTOP" and still.victim == line.replica:
             continue  # another rank of the group that is frozen already
-        epoch = max((step.epoch for step in commits if step.monotonic <= line.monotonic), default=0)
-        found.append(Incident(kind=line.kind, victim=line.replica, at=line.monotonic, epoch=epoch))
+        quorum_id = max((step.epoch for step in commits if step.monotonic <= line.monotonic), default=0)
+        found.append(Incident(kind=line.kind, victim=line.replica, at=line.monotonic, epoch=quorum_id))
     return found
 
 
@@ -161,10 +161,10 @@ def _between(lines: Iterable[Line], since: float, until: float) -> list[Line]:
     return [line for line in lines if since <= line.monotonic <= until]
 
 
-def _across(steps: list[Line], epoch: int) -> tuple[Line, Line] | None:
-    """Return the last commit up to an epoch and the first one after it, of one process."""
+def _across(steps: list[Line], quorum_id: int) -> tuple[Line, Line] | None:
+    """Return the last commit up to a quorum and the first one after it, of one process."""
     for before, after in itertools.pairwise(steps):
-        if before.epoch <= epoch < after.epoch:
+        if before.epoch <= quorum_id < after.epoch:
             return (before, after) if before.pid == after.pid else None
     return None
 

@@ -78,7 +78,7 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def usual_step_s(history: History) -> float | None:
-    """Return the median time between two commits within one epoch."""
+    """Return the median time between two commits within one quorum."""
     gaps = [
         after.monotonic - before.monotonic
         for replica in history.replicas
@@ -160,11 +160,11 @@ def as_text(report: DemoReport) -> str:
 def _recovery(r: Recovery) -> list[str]:
     fault = r.fault
     what = "killed" if fault.kind == "SIGKILL" else "frozen with its keeper"
-    head = f"{fault.kind}: {fault.victim} was {what} in epoch {fault.epoch}; ms since then:"
+    head = f"{fault.kind}: {fault.victim} was {what} in quorum {fault.epoch}; ms since then:"
     rows: list[tuple[str, float | None]] = [
-        ("the first survivor gives up the epoch", r.detected_ms),
+        ("the first survivor gives up the quorum", r.detected_ms),
         ("nothing is in flight any more", r.aborted_ms),
-        (f"epoch {r.epoch or '?'} is agreed on", r.epoch_ms),
+        (f"quorum {r.epoch or '?'} is agreed on", r.epoch_ms),
         ("the process groups are configured", r.configured_ms),
         ("every survivor has committed a step", r.first_commit_ms),
     ]
@@ -174,7 +174,7 @@ def _recovery(r: Recovery) -> list[str]:
     if r.back is None:
         return [*lines, "  it did not come back"]
     since = "SIGCONT" if fault.thawed_at is not None else "the fault"
-    lines.append(f"  back in epoch {r.back.epoch}; ms since {since}:")
+    lines.append(f"  back in quorum {r.back.epoch}; ms since {since}:")
     size = f"{r.back.healed_bytes / 1e6:.1f} MB"
     rows = [
         ("the new process is ready to join", r.back.started_ms),

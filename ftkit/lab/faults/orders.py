@@ -30,8 +30,8 @@ PHASES = {
 }
 """Where a trainer can be told to fail, and about how long that lasts with a small model, seconds.
 
-`update` is the optimizer's step after the vote, `updated` its end; `closing` begins when the epoch that
-follows the running one is known, `want` when a ticket is asked for, `meeting` when an epoch is published,
+`update` is the optimizer's step after the vote, `updated` its end; `closing` begins when the quorum that
+follows the running one is known, `want` when a ticket is asked for, `meeting` when a quorum is published,
 `heal` when a state is served or received. Of local training: `snapshot` when a round copies what was learnt,
 `round` when it is summed over the members, `merge` when its result is in the model."""
 

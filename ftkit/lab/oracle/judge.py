@@ -39,7 +39,7 @@ def judge(
         protocol.readable(history),
         protocol.one_state_per_version(history),
         protocol.steps_rise_by_one(history),
-        protocol.epochs_rise(history),
+        protocol.quorums_rise(history),
         protocol.agreement(history),
         protocol.no_superseded_commit(history),
         protocol.enough_members(history, min_replicas),

@@ -65,7 +65,7 @@ def steps_rise_by_one(history: History) -> Outcome:
                 if at is not None and line.step != at + 1:
                     check.complain(line, f"{life.name} commits step {line.step} after {at}")
                 if line.state != (line.epoch, line.step):
-                    text = f"step {line.step} of epoch {line.epoch} leads to version {line.version}"
+                    text = f"step {line.step} of quorum {line.epoch} leads to version {line.version}"
                     check.complain(line, f"{life.name}: {text}")
                 at = line.step
     lineage = history.lineage()
@@ -76,69 +76,69 @@ def steps_rise_by_one(history: History) -> Outcome:
     return check.outcome(len(history.commits_of_all), what)
 
 
-def epochs_rise(history: History) -> Outcome:
-    """A process never goes back to an earlier epoch, and its successor begins in a later one."""
-    # A round of local training may be merged while the next epoch forms already.
+def quorums_rise(history: History) -> Outcome:
+    """A process never goes back to an earlier quorum, and its successor begins in a later one."""
+    # A round of local training may be merged while the next quorum forms already.
     types = ("step",) if history.trains_locally else ("draw", "step", "event")
-    check, count = Check("epochs only rise"), 0
+    check, count = Check("quorums only rise"), 0
     last: dict[tuple[str, int], Line] = {}
     for life in history.lives:
         told = [line for line in life.lines if line.epoch > 0 and line.type in types]
         count += len(told)
         for before, line in itertools.pairwise(told):
             if line.epoch < before.epoch:
-                check.complain(line, f"{life.name} is in epoch {line.epoch} after {before.epoch}")
+                check.complain(line, f"{life.name} is in quorum {line.epoch} after {before.epoch}")
         if life.commits:
             first, former = life.commits[0], last.get((life.replica, life.rank))
             if former is not None and first.epoch <= former.epoch:
-                text = f"commits in epoch {first.epoch}, and so did its predecessor ({former.where})"
+                text = f"commits in quorum {first.epoch}, and so did its predecessor ({former.where})"
                 check.complain(first, f"{life.name} {text}")
             last[life.replica, life.rank] = life.commits[-1]
-    return check.outcome(count, "lines", "no line names an epoch")
+    return check.outcome(count, "lines", "no line names a quorum")
 
 
 def agreement(history: History) -> Outcome:
-    """I2: an epoch has one list of members, and only members commit in it."""
-    check = Check("one list of members per epoch")
+    """I2: a quorum has one list of members, and only members commit in it."""
+    check = Check("one list of members per quorum")
     first: dict[int, Line] = {}
     for line in history.commits_of_all:
         known = first.setdefault(line.epoch, line)
         if line.members != known.members:
             text = f"{', '.join(line.members)}; {', '.join(known.members)} at {known.where}"
-            check.complain(line, f"epoch {line.epoch} has members {text}")
+            check.complain(line, f"quorum {line.epoch} has members {text}")
         if line.replica not in line.members:
-            check.complain(line, f"{line.replica} commits in epoch {line.epoch} without being a member")
-    return check.outcome(len(first), "epochs")
+            check.complain(line, f"{line.replica} commits in quorum {line.epoch} without being a member")
+    return check.outcome(len(first), "quorums")
 
 
 def no_superseded_commit(history: History) -> Outcome:
-    """I3: once a later epoch has committed, an earlier one does not go on.
+    """I3: once a later quorum has committed, an earlier one does not go on.
 
-    All members of an epoch vote for its last step before any of them enters a later one, which therefore
+    All members of a quorum vote for its last step before any of them enters a later one, which therefore
     goes on at that step, or repeats it when none of those who read the vote is left. No clock is needed.
     Only a job that is resumed from a checkpoint goes back further.
     """
-    check = Check("nobody commits in a superseded epoch")
+    check = Check("nobody commits in a superseded quorum")
     steps: dict[int, list[Line]] = defaultdict(list)
     for line in history.commits_of_all:
         steps[line.epoch].append(line)
     began_with = _states_at_entry(history)
     highest: Line | None = None
-    for epoch, lines in sorted(steps.items()):
+    for quorum_id, lines in sorted(steps.items()):
         low, high = (choose(lines, key=lambda line: line.step) for choose in (min, max))
         if highest is not None and highest.step > low.step:
-            if _is_resumed(*began_with[epoch], low.step):
+            if _is_resumed(*began_with[quorum_id], low.step):
                 highest = None
             else:
-                text = f"although epoch {epoch} had gone on at step {low.step} ({low.where})"
-                check.complain(highest, f"step {highest.step} is committed in epoch {highest.epoch}, {text}")
+                text = f"although quorum {quorum_id} had gone on at step {low.step} ({low.where})"
+                check.complain(highest, f"step {highest.step} is committed in quorum {highest.epoch}, {text}")
         if highest is None or high.step >= highest.step:
             highest = high
-    return check.outcome(len(steps), "epochs")
+    return check.outcome(len(steps), "quorums")
 
 
 def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Version]]]:
-    """Return for each epoch what its members came with: checkpoints, and states of earlier epochs."""
+    """Return for each quorum what its members came with: checkpoints, and states of earlier quorums."""
     found: dict[int, tuple[list[Version], list[Version]]] = defaultdict(lambda: ([], []))
     for life in history.lives:
         before, checkpoint = None, life.checkpoint
@@ -152,7 +152,7 @@ def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Ve
 
 
 def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -> bool:
-    """Say whether an epoch may begin with this step: from a checkpoint, or from a survivor's newer state.
+    """Say whether a quorum may begin with this step: from a checkpoint, or from a survivor's newer state.
 
     Nobody in it may have given up a state that was newer than the checkpoint.
     """

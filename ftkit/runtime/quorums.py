@@ -1,4 +1,4 @@
-"""Take a rank from one epoch to the next, on whatever thread drives it: do what its phase asks for.
+"""Take a rank from one quorum to the next, on whatever thread drives it: do what its phase asks for.
 
 All decisions are the core's (`Rank`); this talks to the keeper, meets the members, heals, and says goodbye.
 It knows neither gradients nor votes.
@@ -15,7 +15,7 @@ from functools import partial
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
-from ftkit.core.model import BROKEN, Epoch, newest_epochs
+from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.rank import Phase, Rank
 from ftkit.errors import (
     Aborted,
@@ -46,7 +46,7 @@ Members that finish training together wait as long for each other, so that all h
 """
 
 SAVE_S = 2.0
-"""How long the survivors may take to form an epoch before the step that is under way is given up.
+"""How long the survivors may take to form a quorum before the step that is under way is given up.
 
 More than a lease's end needs, less than a user would wait for nothing: between two steps they wait for good.
 """
@@ -58,10 +58,10 @@ REACH_S = 1.0
 """How long a machine may take to answer; more than a packet that is lost once and sent again."""
 
 REPROBE_S = 5.0
-"""How often a member that waits for an epoch looks whether those who did not answer do so now."""
+"""How often a member that waits for a quorum looks whether those who did not answer do so now."""
 
 
-class Epochs:
+class Quorums:
     """Drives one rank between steps."""
 
     def __init__(
@@ -94,17 +94,17 @@ class Epochs:
         self._lock = threading.Lock()
         """Held while another thread than the driver changes the rank."""
         self.offers: dict[int, ev.Offer] = {}
-        """Of the newest epochs, with what their members have told of themselves."""
+        """Of the newest quorums, with what their members have told of themselves."""
         self._unmet: dict[str, str] = {}
-        """Rendezvous addresses of the others in the last epoch, while that has not come to anything."""
-        self.epoch: Epoch | None = None
+        """Rendezvous addresses of the others in the last quorum, while that has not come to anything."""
+        self.quorum: Quorum | None = None
         """The one whose members were met last: those of the running step."""
         self._form: Callable[[], None] | None = None
-        """Forms the gradients' group of that epoch, if that is yet to be begun."""
-        self._reported_epoch = 0
-        """The epoch in which a step was committed last."""
+        """Forms the gradients' group of that quorum, if that is yet to be begun."""
+        self._reported_quorum = 0
+        """The quorum in which a step was committed last."""
         self.error: Exception | None = None
-        """Why the last epoch that failed did."""
+        """Why the last quorum that failed did."""
         self.blocked_since: float | None = None
         """Since when peers are waited for (monotonic clock); None when none are."""
         self.finished = False
@@ -113,10 +113,10 @@ class Epochs:
 
     def members(self) -> tuple[str, ...]:
         """Return the names of the members that were met last, in the order of their ranks."""
-        return () if self.epoch is None else tuple(seat.replica_id for seat in self.epoch.seats)
+        return () if self.quorum is None else tuple(seat.replica_id for seat in self.quorum.seats)
 
-    def enterable(self) -> Epoch | None:
-        """Return the epoch that follows, if a vote can enter it now: its members have met."""
+    def enterable(self) -> Quorum | None:
+        """Return the quorum that follows, if a vote can enter it now: its members have met."""
         following = self.rank.following
         if following is None or following.seat(self.rank.replica_id) is None:
             return following  # who is not in it has nobody to meet
@@ -124,28 +124,30 @@ class Epochs:
 
     # -- what other threads say ------------------------------------------------------------------------
 
-    def fail(self, error: Exception, *, epoch: int = 0, own: bool = False, left_out: bool = False) -> bool:
-        """Note that the running epoch (`epoch`, or 0 for whichever) is over; say whether that is news."""
+    def fail(
+        self, error: Exception, *, quorum_id: int = 0, own: bool = False, left_out: bool = False
+    ) -> bool:
+        """Note that the running quorum (`quorum_id`, or 0 for any) is over; say whether that is news."""
         with self._lock:
-            news = self.rank.fail(first_line(error), epoch=epoch, own=own, left_out=left_out)
+            news = self.rank.fail(first_line(error), quorum_id=quorum_id, own=own, left_out=left_out)
             if news:
                 self.error = error
         if news:
             self.record("abort", why=first_line(error))
-        elif epoch:
-            self.connections.abort_ahead(epoch, first_line(error))
+        elif quorum_id:
+            self.connections.abort_ahead(quorum_id, first_line(error))
         return news
 
     def cut(self) -> None:
-        """End all work in flight in an epoch that is over."""
-        epoch, why = self.rank.epoch, self.rank.error
-        if epoch is None or not why:
+        """End all work in flight in a quorum that is over."""
+        quorum, why = self.rank.quorum, self.rank.error
+        if quorum is None or not why:
             return
-        self.healer.abort(epoch.id)
+        self.healer.abort(quorum.id)
         self.connections.abort(why)
         self.record("aborted")
         if self.connections.group_votes is not None:  # who may be in a collective that works
-            self._keeper.send(ev.Failed(epoch.id, why))
+            self._keeper.send(ev.Failed(quorum.id, why))
 
     def leave(self, why: str, *, asked: bool = True) -> None:
         """This group is to leave the job: tell the keeper, and wait for nobody any more.
@@ -161,30 +163,30 @@ class Epochs:
             self.cut()
 
     def _offered(self, offer: ev.Offer) -> bool:
-        """Take an epoch that is to follow the running one, and meet its members meanwhile."""
+        """Take a quorum that is to follow the running one, and meet its members meanwhile."""
         if not self._take(offer, follows=True):
             return False
         self.record("closing")
-        if offer.epoch.seat(self.settings.replica_id) is not None:
+        if offer.quorum.seat(self.settings.replica_id) is not None:
             self.connections.beside(lambda: self._meet_ahead(offer))
         return True
 
     def _meet_ahead(self, offer: ev.Offer) -> None:
         try:
-            self.connections.meet_ahead(offer.epoch, offer.records)
+            self.connections.meet_ahead(offer.quorum, offer.records)
             self.mailbox.wake()
         except GroupError as error:
-            logger.debug("epoch %d was not met ahead: %s", offer.epoch.id, first_line(error))
+            logger.debug("quorum %d was not met ahead: %s", offer.quorum.id, first_line(error))
             following = self.rank.following
-            if following is offer.epoch and self.rank.must_meet(following) and self.fail(error):
+            if following is offer.quorum and self.rank.must_meet(following) and self.fail(error):
                 self.cut()
 
     def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
-        """Take an epoch, if it is of use: one that `follows` the running one, or the next to enter."""
+        """Take a quorum, if it is of use: one that `follows` the running one, or the next to enter."""
         with self._lock:
-            if follows == (self.rank.epoch is None) or not self.rank.offer(offer.epoch):
+            if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
                 return False
-            self.offers = newest_epochs({**self.offers, offer.epoch.id: offer})
+            self.offers = newest_quorums({**self.offers, offer.quorum.id: offer})
         return True
 
     # -- the driver --------------------------------------------------------------------------------------
@@ -219,9 +221,9 @@ class Epochs:
                 break
 
     def agree(self, *, can_salvage: bool = False) -> bool:
-        """Agree with the other ranks of the group on how they stand; say whether the epoch is over for one.
+        """Agree with the other ranks of the group on how they stand; say whether the quorum is over for one.
 
-        Then it is for all. `can_salvage`: the step under way could be averaged again in another epoch.
+        Then it is for all. `can_salvage`: the step under way could be averaged again in another quorum.
         """
         now, rank = time.monotonic(), self.rank
         try:
@@ -229,9 +231,9 @@ class Epochs:
         except GroupError as error:
             self.end_with_group(error)
         with self._lock:
-            before = rank.epoch
+            before = rank.quorum
             rank.apply_group_status(words, now)
-        if before is not None and rank.epoch is None:
+        if before is not None and rank.quorum is None:
             self.connections.abort(rank.failed)
             self.connections.drop_ahead(rank.failed)
         if rank.gave_up:
@@ -257,7 +259,7 @@ class Epochs:
     # -- the phases --------------------------------------------------------------------------------------
 
     def _ask(self, until: float | None) -> None:
-        """Ask for an epoch, and wait until one is offered; at `until`, give up the step that is under way."""
+        """Ask for a quorum, and wait until one is offered; at `until`, give up the step that is under way."""
         rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
         self.progress.mark(StepPhase.WAITING)
         self.connections.allow_meeting()
@@ -273,7 +275,7 @@ class Epochs:
             if offer is not None and self._take(offer, follows=False):
                 others = offer.records.keys() - {self.settings.replica_id}
                 self._unmet = {name: offer.records[name].rendezvous for name in others}
-                self.record("epoch", members=[seat.replica_id for seat in offer.epoch.seats])
+                self.record("epoch", members=[seat.replica_id for seat in offer.quorum.seats])
                 return
             now = time.monotonic()
             if asked is None:
@@ -291,7 +293,7 @@ class Epochs:
                         f"{limit:g} s nobody has come who has a whole one: it must be started again"
                     )
                 if until is None:
-                    raise QuorumTimeout(f"no epoch formed within {limit:g} s: {mailbox.waiting}")
+                    raise QuorumTimeout(f"no quorum formed within {limit:g} s: {mailbox.waiting}")
                 rank.give_step_up()
                 return
             if now - reported >= REPORT_WAIT_S:
@@ -309,15 +311,15 @@ class Epochs:
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
-        """Wait for peers in the body; an epoch in which that fails has come to nothing."""
+        """Wait for peers in the body; a quorum in which that fails has come to nothing."""
         self.blocked_since = time.monotonic()
-        epoch = self.rank.epoch
+        quorum = self.rank.quorum
         try:
             yield
         except (GroupError, HealError) as error:
-            # Who joins those who train has lost nothing: they have left their epoch otherwise than planned.
+            # Who joins those who train has lost nothing: they have left their quorum otherwise than planned.
             level = logging.INFO if self.rank.joins else logging.WARNING
-            logger.log(level, "epoch %d came to nothing: %s", epoch.id if epoch else 0, first_line(error))
+            logger.log(level, "quorum %d came to nothing: %s", quorum.id if quorum else 0, first_line(error))
             own, plan = self.healer.is_own_fault(error), self.rank.plan
             if own and plan is not None and not plan.heals:
                 self.rank.could_not_serve()
@@ -327,15 +329,15 @@ class Epochs:
             self.blocked_since = None
 
     def _meet(self, can_resume: Callable[[], bool] | None) -> None:
-        """Meet the members of the epoch; who joins those who train waits here until their step has ended."""
-        rank, epoch = self.rank, self.rank.epoch
-        assert epoch is not None, "there is somebody to meet"
+        """Meet the members of the quorum; who joins those who train waits here until their step has ended."""
+        rank, quorum = self.rank, self.rank.quorum
+        assert quorum is not None, "there is somebody to meet"
         self.progress.mark(StepPhase.CONFIGURING)
         with self._waiting():
-            self._form = partial(self.connections.form, epoch, self.offers[epoch.id].records)
-            if not epoch.after:  # nobody trains meanwhile, and gradients may be waiting already
+            self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
+            if not quorum.after:  # nobody trains meanwhile, and gradients may be waiting already
                 self._form_once()
-            self.connections.meet(epoch, self.offers[epoch.id].records)
+            self.connections.meet(quorum, self.offers[quorum.id].records)
             if rank.resumes and not (can_resume is not None and can_resume()):
                 rank.give_step_up()
             timeout = self.settings.quorum_timeout if rank.joins else None
@@ -343,14 +345,16 @@ class Epochs:
             self.connections.close_previous()
             with self._lock:
                 rank.met(greetings)
-            self.epoch, self._unmet = epoch, {}
+            self.quorum, self._unmet = quorum, {}
             if rank.phase not in (Phase.COMPARING, Phase.HEALING) or self.healer.forms_meanwhile:
                 self._form_once()
-            if epoch.after:
-                self._keeper.send(ev.Entered(epoch.id))
+            if quorum.after:
+                self._keeper.send(ev.Entered(quorum.id))
             self.record("configured")
             names = ", ".join(self.members()[:8])
-            logger.info("epoch %d with %d members: %s (%s)", epoch.id, len(epoch.seats), names, epoch.reason)
+            logger.info(
+                "quorum %d with %d members: %s (%s)", quorum.id, len(quorum.seats), names, quorum.reason
+            )
 
     def _form_once(self) -> None:
         form, self._form = self._form, None
@@ -377,15 +381,15 @@ class Epochs:
 
     def _heal(self) -> None:
         """Send the state to who is behind, or receive it."""
-        rank, epoch, plan = self.rank, self.rank.epoch, self.rank.plan
-        assert epoch is not None, "there are members"
+        rank, quorum, plan = self.rank, self.rank.quorum, self.rank.plan
+        assert quorum is not None, "there are members"
         assert plan is not None, "and a plan"
         self.progress.mark(StepPhase.HEALING)
         if plan.heals:
             self.record("healing", sources=list(plan.sources))
         with self._waiting():
             try:
-                healed = self.healer.heal(plan, self.offers[epoch.id].records, rank)
+                healed = self.healer.heal(plan, self.offers[quorum.id].records, rank)
             except JobMismatch as error:
                 self.say_goodbye(how=f"gave up: {first_line(error)}")
                 raise
@@ -400,12 +404,12 @@ class Epochs:
                 logger.info(text, plan.version, num / 1e6, seconds, rate, names)
 
     def settled(self) -> bool:
-        """All members are in the epoch, at one version; say whether that is news."""
-        epoch = self.epoch
-        if epoch is None or self._reported_epoch == epoch.id:
+        """All members are in the quorum, at one version; say whether that is news."""
+        quorum = self.quorum
+        if quorum is None or self._reported_quorum == quorum.id:
             return False
-        self._reported_epoch = epoch.id
-        self._keeper.send(ev.Entered(epoch.id, self.rank.version))
+        self._reported_quorum = quorum.id
+        self._keeper.send(ev.Entered(quorum.id, self.rank.version))
         return True
 
     # -- the end -----------------------------------------------------------------------------------------
@@ -435,9 +439,9 @@ class Epochs:
         self.mailbox.wait(lambda: self.mailbox.gone or self.mailbox.fatal, self.settings.lease_ttl)
 
     def record(self, kind: str, **detail: object) -> None:
-        """Record an event of the timeline at the current epoch and step."""
-        epoch = self.rank.epoch
-        self._timeline.record(kind, 0 if epoch is None else epoch.id, self.rank.version.step, **detail)
+        """Record an event of the timeline at the current quorum and step."""
+        quorum = self.rank.quorum
+        self._timeline.record(kind, 0 if quorum is None else quorum.id, self.rank.version.step, **detail)
 
     def fence(self) -> str | None:
         """I3: say why this member may not commit: it has not heard of etcd and may have been replaced."""
