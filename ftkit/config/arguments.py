@@ -26,6 +26,7 @@ class SettingArguments(TypedDict, total=False):
     master_port: int | None
     alone: bool | None
     max_replicas: int | None
+    expected_replicas: int | None
     bind: str | None
     advertise: str | None
     timeout: float | None

@@ -130,6 +130,12 @@ class Settings:
     max_replicas: int = _setting(
         "most replica groups in a quorum, the others wait as spares; 0: no limit", values.whole(0), 0
     )
+    expected_replicas: int | None = _setting(
+        "number of replica groups that the job is planned for: the first quorum waits up to `join_timeout` "
+        "for that many, and epochs and schedules are sized by it",
+        values.whole(1),
+        shown="`--groups` under `ftkit launch`, otherwise `min_replicas`",
+    )
     bind: str = _setting(
         "address to listen on",
         values.read_host,
@@ -264,6 +270,16 @@ class Settings:
         )
 
     @property
+    def planned_replicas(self) -> int:
+        """The number of replica groups by which epochs and schedules are sized.
+
+        It is `expected_replicas`, limited to the sizes that a quorum can have, or `min_replicas` if
+        `expected_replicas` is not set.
+        """
+        expected = max(self.expected_replicas or 0, self.min_replicas)
+        return min(expected, self.max_replicas or expected)
+
+    @property
     def embedded(self) -> bool:
         """Whether an etcd of our own is asked for."""
         return self.etcd == (values.EMBEDDED,)
@@ -367,7 +383,7 @@ def _derive(found: dict[str, Any]) -> None:
 
     timeout = found["timeout"]
     if found["alone"]:
-        found["min_replicas"] = 1
+        found["min_replicas"], found["expected_replicas"] = 1, None
     found["etcd"] = values.with_scheme(
         found["etcd"], secure=any(found[n] for n in ("etcd_ca_cert", "etcd_cert"))
     )
