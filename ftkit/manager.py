@@ -1,6 +1,6 @@
 """Offer training scripts the public API of one rank; `ftkit.runtime.engine` does the work.
 
-manager = Manager(state_dict=..., load_state_dict=..., min_replicas=2)
+manager = Manager(state={"model": model, "optimizer": optimizer}, min_replicas=2)
 model = DistributedDataParallel(manager, model)
 optimizer = Optimizer(manager, optimizer)
 """
@@ -31,6 +31,7 @@ from ftkit.runtime.collectives import Collective
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.hooks import Hook
+from ftkit.runtime.objects import Stateful, check_objects
 from ftkit.runtime.state import Load, Save
 from ftkit.runtime.telemetry import TimelineEvent
 from transport import Transport
@@ -50,6 +51,8 @@ class Manager(DeprecatedManagerNames):
             step boundary, on the training thread, and may use the group's own collectives. With local
             training they are for what a script keeps beside the model: a joiner receives it from one member.
         state_dict: returns the live state, without copying: nested dicts and lists of tensors and numbers.
+        state: the objects that a joining replica receives from its peers, by name: any objects with
+            `state_dict` and `load_state_dict`. It replaces the two callbacks. See `register_state`.
         min_replicas: fewest replica groups that may commit a step; `min_replica_size` is a synonym.
         transport: how the live state travels: "http" (the default), "pg" (over the process group),
             or an object of your own.
@@ -68,6 +71,7 @@ class Manager(DeprecatedManagerNames):
         state_dict: Save | None = None,
         min_replicas: int | None = None,
         *,
+        state: Mapping[str, Stateful] | None = None,
         min_replica_size: int | None = None,
         transport: Transport | str | None = None,
         user_data: Mapping[str, str] | None = None,
@@ -81,12 +85,20 @@ class Manager(DeprecatedManagerNames):
         self.settings = Settings.resolve(None, min_replicas=least, transport=chosen, **settings)
         if (load_state_dict is None) != (state_dict is None):
             raise FtkitError("give both `state_dict` and `load_state_dict`, or neither")
+        if state is not None and state_dict is not None:
+            raise ConfigError("pass either `state` or `state_dict` and `load_state_dict`, not both")
+        if isinstance(pg, Mapping):
+            raise ConfigError("the first argument is a process group; write Manager(state={...})")
+        if state_dict is not None and not (callable(state_dict) and callable(load_state_dict)):
+            raise ConfigError("`state_dict` and `load_state_dict` must be functions; pass objects as `state`")
+        objects = {} if state is None else check_objects(state)
         self.replica_id = self.settings.replica_id
         """The name of this replica group."""
         own = None if isinstance(transport, str) else transport
         self._engine = Engine(self.settings, pg, own, dict(user_data or {}))
         if state_dict is not None and load_state_dict is not None:
             self._engine.state.register("user", load_state_dict, state_dict)
+        self._engine.add_objects(objects)
         if handle_sigterm:
             self._engine.handle_sigterm()
 
@@ -265,14 +277,38 @@ class Manager(DeprecatedManagerNames):
 
     # -- state -------------------------------------------------------------------------------------
 
-    def register_state_dict_fn(self, name: str, load: Load, save: Save) -> None:
-        """Add a part to the state that all replicas share and that a joiner receives."""
+    def register_state(self, state: Mapping[str, Stateful]) -> None:
+        """Add named objects to the replicated state, like `Manager(state=...)`, before the first step.
+
+        Replicas compare the parameters of the modules and the state of the optimizers among the objects.
+        ftkit's own wrappers may be passed in place of what they wrap. A `DataLoader` of this manager is
+        always healed, whether or not it is passed.
+
+        Raises:
+            ConfigError: an object lacks `state_dict` or `load_state_dict`, a name is in use, or this replica
+                has already joined the job.
+        """
+        objects = check_objects(state)
+        for name in objects:
+            self._refuse_after_join(name)
+        self._engine.add_objects({name: item for name, item in objects.items() if not self._heals(item)})
+
+    def _heals(self, item: object) -> bool:
+        """Return whether `item` is this manager or one of its loaders, which register their own state."""
+        is_ours = getattr(item, "__dict__", {}).get("_engine") is self._engine
+        return is_ours and not isinstance(item, torch.nn.Module | torch.optim.Optimizer)
+
+    def _refuse_after_join(self, name: str) -> None:
         if self._engine.joined:
             raise ConfigError(
-                f"{name!r} comes too late to be healed: this replica has joined the job, by a first step, "
-                "join() or average_metrics(). Make loaders and schedules, and register what else all "
-                "replicas share, before"
+                f"{name!r} comes too late to be healed: this replica has already joined the job, through a "
+                "step, join() or average_metrics(). Create loaders and schedulers and register all shared "
+                "state before that"
             )
+
+    def register_state_dict_fn(self, name: str, load: Load, save: Save) -> None:
+        """Add a part to the state that all replicas share and that a joiner receives."""
+        self._refuse_after_join(name)
         if self._engine.peers is not None and name != "local training":
             self._engine.refuse_shared(name)
         self._engine.state.register(name, load, save)

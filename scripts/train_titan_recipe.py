@@ -25,7 +25,6 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.functional import scaled_dot_product_attention
 
 import ftkit
-from ftkit.manager import engine_of
 
 if not torch.cuda.is_available():  # torchtitan takes a GPU for granted; read by the modules below
     titan_device.device_type = "cpu"
@@ -63,10 +62,7 @@ class Engine(training_engine.TrainingEngine):
         self.manager, self.replica = manager, ftkit.replicate(manager, self.model_parts)
         optim = self.optim
         parts = [self, *self.model_parts, optim.optimizers, optim.lr_schedulers, optim.ema]
-        for number, part in enumerate(part for part in parts if part is not None):
-            manager.register_state_dict_fn(f"titan{number}", part.load_state_dict, part.state_dict)
-        for optimizer in optim.optimizers:
-            engine_of(manager).declare_optimizer(optimizer)
+        manager.register_state({f"titan{i}": part for i, part in enumerate(parts) if part is not None})
         optim.gradient_clipper = SimpleNamespace(clip_grad_norm_=lambda *_, **__: self.norm)  # see below
 
     def forward_backward(self, **batches: Any) -> Any:

@@ -14,14 +14,14 @@ from typing import Any, Protocol
 import torch
 
 from ftkit.algorithms.gradients import average_gradients
-from ftkit.algorithms.optimizer_state import (
+from ftkit.algorithms.torch_inside import creates_state
+from ftkit.errors import ConfigError, FtkitError
+from ftkit.manager import Manager, engine_of
+from ftkit.runtime.optimizer_state import (
     load_optimizer_state,
     materialize_optimizer_state,
     needs_closure,
 )
-from ftkit.algorithms.torch_inside import creates_state
-from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
 

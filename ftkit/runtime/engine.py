@@ -12,7 +12,6 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from types import FrameType
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -35,18 +34,17 @@ from ftkit.runtime.exit_code import has_run_to_its_end, running_script
 from ftkit.runtime.healing import Healer
 from ftkit.runtime.hooks import Hook, Hooks
 from ftkit.runtime.mailbox import Mailbox
+from ftkit.runtime.objects import Stateful, StateObjects
+from ftkit.runtime.optimizer_state import materialize_optimizer_state, parameters_of
 from ftkit.runtime.peers import Peers
 from ftkit.runtime.quorums import Quorums
 from ftkit.runtime.sigterm import install_sigterm
-from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.state import StateRegistry, reshard
 from ftkit.runtime.step import TrainingStep
 from ftkit.runtime.telemetry import Timeline
 from ftkit.runtime.warm_up import warm_up
 from ftkit.runtime.watchdog import Watchdog
 from transport import DistributedTransport, HTTPTransport, Transport
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +62,12 @@ class Engine:
         """Start the keeper; the job is joined at the first step."""
         self.settings = settings
         self.state = StateRegistry()
+        self.objects = StateObjects()
+        """The objects that the script has passed as `state=` or to `register_state`."""
+        self._in_models: set[torch.Tensor] = set()
+        """The parameters of the models that were declared."""
+        self._in_optimizers: set[torch.Tensor] = set()
+        """The parameters of the optimizers that were declared."""
         self.commits, self.aborts, self.heals, self.before_votes, self._give_ups, self._begins = (
             Hooks(self.current_step) for _ in range(6)
         )
@@ -186,6 +190,7 @@ class Engine:
 
     def _join_job(self) -> None:
         if not self.joined:
+            self._declare_objects()
             self._choose_group()
             self._healer.check_transport()
             self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
@@ -195,6 +200,27 @@ class Engine:
             self.joined = True
         if self.step.committing:
             self.finish_step()
+
+    def add_objects(self, objects: Mapping[str, Stateful]) -> None:
+        """Add objects to the state that a joining replica receives."""
+        if objects and not self.objects.by_name:
+            if self.peers is not None:
+                raise ConfigError("register the state before you create LocalSGD or DiLoCo")
+            name = "objects" if "user" in self.state.names else "user"
+            self.state.register(name, self.objects.load, self.objects.save)
+        self.objects.add(objects)
+
+    def _declare_objects(self) -> None:
+        """Declare the modules and optimizers among the objects, unless a wrapper has declared them."""
+        if self.peers is not None:  # in local training they differ between the replicas
+            return
+        for name, module in self.objects.modules().items():
+            reshard(module)
+            if not self._in_models.issuperset(module.parameters()):
+                self.declare_model(module, f"state.{name}")
+        for optimizer in self.objects.optimizers():
+            if self._in_optimizers.isdisjoint(parameters_of(optimizer)):
+                self.declare_optimizer(optimizer, materialize_optimizer_state)
 
     def need_step(self) -> None:
         """Begin a step unless one is running."""
@@ -395,6 +421,7 @@ class Engine:
         `any_cut`: each group may divide it over its ranks in its own way; see `cuts_differ`. `sent` tells how
         its averages are sent, which must be the same everywhere, too.
         """
+        self._in_models.update(module.parameters())
         self.state.declare_model(module, name, any_cut=any_cut, sent=sent)
 
     def declare_optimizer(
@@ -406,6 +433,7 @@ class Engine:
 
         `create_state` gives one without any that which it has before its first step; called before saving.
         """
+        self._in_optimizers.update(parameters_of(optimizer))
         self.state.declare_optimizer(optimizer, create_state)
 
     def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:

@@ -17,6 +17,11 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from ftkit.errors import ConfigError
 
 
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Return the parameters of all groups of an optimizer, in order."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
 def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     """Say whether each step evaluates the loss again (LBFGS), so that there is no one gradient to average."""
     parameter = inspect.signature(optimizer.step).parameters.get("closure")

@@ -1,0 +1,85 @@
+"""`Manager(state=...)` heals any objects that have `state_dict` and `load_state_dict`."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+import ftkit
+from ftkit.errors import ConfigError
+from ftkit.manager import engine_of
+
+ALONE = {"alone": True, "handle_sigterm": False}
+
+
+class Counter:
+    def __init__(self, value):
+        self.value = value
+
+    def state_dict(self):
+        return {"value": self.value}
+
+    def load_state_dict(self, state):
+        self.value = state["value"]
+
+
+@pytest.mark.parametrize("wrappers", [False, True])
+def test_replicas_that_start_differently_receive_the_same_objects(replicas, wrappers):
+    def run(manager, i):
+        model, counter = nn.Linear(3, 1), Counter(i)
+        inner = torch.optim.AdamW(model.parameters(), lr=0.1 * (i + 1))
+        ddp, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, inner)
+        loader = ftkit.DataLoader(manager, torch.eye(3).repeat(4, 1), 2, epochs=1)
+        state = {"model": model, "optimizer": inner}
+        if wrappers:
+            state = {"model": ddp, "optimizer": optimizer, "loader": loader, "manager": manager}
+        manager.register_state({**state, "counter": counter})
+        for x in loader:
+            optimizer.zero_grad()
+            ddp(x).square().mean().backward()
+            optimizer.step()
+        return model.weight.tolist(), counter.value, inner.param_groups[0]["lr"], manager.current_step()
+
+    first, second = replicas(2, run)
+    assert first == second
+    assert first[-1] == 3
+
+
+def test_replicas_compare_the_modules_and_optimizers_in_the_state():
+    model = nn.Linear(3, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    with ftkit.Manager(state={"model": model, "optimizer": optimizer}, **ALONE) as manager:
+        manager.join()
+        state = engine_of(manager).state
+        assert any("weight [1, 3]" in line for line in state.layout())
+        assert state.save()["user"].keys() == {"model", "optimizer"}
+        before = state.digest()
+        optimizer.state[model.weight]["exp_avg"].add_(1)
+        assert state.digest() != before
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"state": nn.Linear(1, 1)}, "must map names to objects"),
+        ({"state": {"model": nn.Linear(1, 1).state_dict()}}, r"state\['model'\].*no state_dict\(\)"),
+        ({"state": {"model": nn.Linear}}, "pass an instance"),
+        ({"state": {0: nn.Linear(1, 1)}}, "non-empty strings"),
+        ({"state": {}, "state_dict": dict, "load_state_dict": print}, "not both"),
+        ({"state_dict": {}, "load_state_dict": print}, "must be functions"),
+        ({"pg": {"model": nn.Linear(1, 1)}}, r"write Manager\(state="),
+    ],
+)
+def test_invalid_state_is_refused(arguments, message):
+    with pytest.raises(ConfigError, match=message):
+        ftkit.Manager(**arguments, **ALONE)
+
+
+def test_a_name_is_used_once_and_before_the_first_step():
+    with ftkit.Manager(state={"counter": Counter(0)}, **ALONE) as manager:
+        with pytest.raises(ConfigError, match="already has an object named 'counter'"):
+            manager.register_state({"counter": Counter(1)})
+        manager.join()
+        with pytest.raises(ConfigError, match="too late"):
+            manager.register_state({"other": Counter(1)})
