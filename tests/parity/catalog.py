@@ -1,0 +1,61 @@
+"""List the situations by parsing their files, so that collecting the tests imports no framework."""
+
+from __future__ import annotations
+
+import ast
+import zlib
+from dataclasses import dataclass, field
+from pathlib import Path
+
+KINDS = ("tensors", "forward", "loaders", "options", "healing", "optimizers", "ports", "size")
+MOMENTS = ("before_forward", "in_backward", "between_optimizers", "after_step")
+
+
+@dataclass(frozen=True)
+class Situation:
+    """A training script, and how its runs are judged."""
+
+    module: str
+    name: str
+    kind: str
+    oracle_size: int = 2
+    """2 compares with DDP over gloo, and 1 with one process on the same samples."""
+    tolerance: float = 1e-9
+    step: int = 5
+    """The step in which the victim is killed, counted from 0."""
+    moment: str | None = None
+    victim: int | None = None
+    """Situations whose ranks hold different buffers kill replica 1, since DDP keeps the buffers of rank 0."""
+    refused: str | None = None
+    """The feature cannot be supported: ftkit must raise an error with this name before the first step."""
+    warns: str | None = None
+    """A pattern that one of ftkit's warnings must match."""
+    warns_after_kill: str | None = None
+    starts_late: bool = False
+    """Without a fault, replica 1 starts late in a job with `min_replicas=1` and `expected_replicas=2`."""
+    arguments: dict = field(default_factory=dict)
+
+    def kill(self) -> dict:
+        """Return who is killed and when. The name decides what the situation leaves open."""
+        number = zlib.crc32(self.name.encode())
+        return {
+            "victim": number % 2 if self.victim is None else self.victim,
+            "moment": self.moment or ("before_forward", "in_backward", "after_step")[number // 2 % 3],
+            "step": self.step,
+        }
+
+
+def situation(**options):
+    """Mark a function as a situation. The options are fields of `Situation`, and must be literals."""
+    return lambda function: function
+
+
+def situations() -> list[Situation]:
+    found = []
+    for path in sorted(Path(__file__).with_name("situations").glob("*.py")):
+        for node in ast.parse(path.read_text()).body:
+            for call in getattr(node, "decorator_list", ()):
+                if isinstance(call, ast.Call) and ast.unparse(call.func) == "situation":
+                    options = {word.arg: ast.literal_eval(word.value) for word in call.keywords}
+                    found.append(Situation(path.stem, node.name, **options))
+    return found

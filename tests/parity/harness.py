@@ -1,0 +1,191 @@
+"""Run a situation with plain torch and with ftkit, and compare the results."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import time
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+
+from tests.parity.catalog import Situation
+from tests.runtime import warm
+
+SECONDS = float(os.environ.get("PARITY_SECONDS", 90))
+"""A job that takes longer counts as hung."""
+
+
+class Process:
+    """One rank of the oracle, or one replica until it exits."""
+
+    def __init__(self, situation: Situation, folder: Path, env: dict[str, str], **run: object) -> None:
+        self._path = folder / str(run["name"])
+        module = f"tests.parity.situations.{situation.module}"
+        order = {"folder": str(folder), "module": module, "function": situation.name, "run": run}
+        words = [
+            str(Path(__file__).with_name("script.py")),
+            json.dumps(order | {"arguments": situation.arguments}),
+        ]
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("FTKIT_")}
+        env = inherited | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"} | env
+        log = self._path.with_suffix(".log")
+        # The scripts for plain loops share one fork server.
+        loaded = "tests.parity.loop" if situation.module.startswith("torch_") else module
+        self.child = warm.start(words, env, log, log, (loaded,))
+
+    def read(self, suffix: str) -> str:
+        path = self._path.with_suffix(suffix)
+        return path.read_text(errors="replace") if path.exists() else ""
+
+    def steps(self) -> list[int]:
+        return [int(line) for line in self.read(".steps").split()]
+
+    def __str__(self) -> str:
+        state = f"exit code {self.child.poll()}, steps {sorted(set(self.steps()))}"
+        return f"--- {self._path} ({state})\n{self.read('.warnings')[-600:]}{self.read('.log')[-1800:]}"
+
+
+class Job:
+    """The processes of one run. Leaving the `with` block kills those that still run."""
+
+    def __init__(self, situation: Situation, folder: Path) -> None:
+        folder.mkdir()
+        self._situation, self._folder = situation, folder
+        self.processes: list[Process] = []
+
+    def __enter__(self) -> Job:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for process in self.processes:
+            process.child.kill()
+            process.child.wait()
+
+    def start(self, env: dict[str, str], **run: object) -> Process:
+        name = f"{'replica' if run['ftkit'] else 'oracle'}{run['index']}-{len(self.processes)}"
+        self.processes.append(Process(self._situation, self._folder, env, name=name, **run))
+        return self.processes[-1]
+
+    def require(self, condition: object, otherwise: str) -> None:
+        if not condition:
+            raise AssertionError("\n".join([otherwise, *map(str, self.processes)]))
+
+    def wait(self, condition: Callable[[], object], what: str, healthy: list[Process]) -> None:
+        deadline = time.monotonic() + SECONDS
+        while True:
+            done = condition()
+            for process in healthy:
+                if process.child.poll():
+                    errors = re.findall(r"^(?:\[rank\d\]: )?[\w.]+: .*", process.read(".log"), re.MULTILINE)
+                    self.require(False, f"a process failed before {what}: {errors[-1:]}")
+            if done:
+                return
+            self.require(time.monotonic() < deadline, f"the job hangs before {what}")
+            time.sleep(0.02)
+
+    def results(self, processes: list[Process], what: str) -> list[dict]:
+        self.wait(lambda: all(p.child.poll() is not None for p in processes), what, processes)
+        self.require(all(p.read(".json") for p in processes), "a process exited in the middle of its script")
+        return [json.loads(p.read(".json")) for p in processes]
+
+
+def run_oracle(situation: Situation, folder: Path) -> list[dict]:
+    """Return the result of each rank under plain torch."""
+    size = situation.oracle_size
+    with Job(situation, folder) as job:
+        for rank in range(size):
+            # The frameworks look for torchrun's variables. The ranks meet in a file, so no port is opened.
+            env = {
+                "RANK": rank,
+                "LOCAL_RANK": rank,
+                "WORLD_SIZE": size,
+                "LOCAL_WORLD_SIZE": size,
+                "GROUP_RANK": 0,
+            }
+            env |= {"TORCHELASTIC_RUN_ID": "oracle", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
+            env = {name: str(value) for name, value in env.items() if size > 1}
+            job.start(env, ftkit=False, size=size, index=rank, kill=None)
+        return job.results(job.processes, "the end of the oracle")
+
+
+def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) -> list[dict]:
+    """Return the result of each replica, or nothing if ftkit refuses the situation as it should."""
+    kill = situation.kill() if killed else None
+    late = situation.starts_late and not killed
+    settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "parity", "LEASE_TTL": 30}
+    settings |= {"MIN_REPLICAS": 1 if late else 2, "EXPECTED_REPLICAS": 2, "DIGEST_EVERY": 2}
+
+    with Job(situation, folder) as job:
+
+        def start(index: int, kill: dict | None) -> Process:
+            own = settings | {"REPLICA_ID": f"trainer-{index}", "REPLICA_INDEX": index}
+            env = {f"FTKIT_{name}": str(value) for name, value in own.items()}
+            return job.start(env, ftkit=True, size=2, index=index, kill=kill)
+
+        replicas = [start(0, kill)]
+        if late:
+            time.sleep(2)  # This delay is the fault. A correct job passes whatever its length.
+        replicas.append(start(1, kill))
+        if situation.refused:
+            _require_refusal(job, situation.refused)
+            return []
+        if kill:
+            victim, survivor = replicas[kill["victim"]], replicas[1 - kill["victim"]]
+            job.wait(lambda: victim.child.poll() is not None, f"the kill {kill}", [survivor])
+            was_killed = victim.child.poll() == -signal.SIGKILL
+            job.wait(lambda: True, f"the kill {kill}", [] if was_killed else [victim])
+            job.require(was_killed and victim.steps()[-1] == kill["step"], f"the kill {kill} did not happen")
+            replicas[kill["victim"]] = start(kill["victim"], None)
+        results = job.results(replicas, f"the end (kill: {kill})")
+        if kill:
+            # A replica that is killed after a vote may take that step with it, so the job can be one behind.
+            steps = replicas[kill["victim"]].steps()
+            job.require(steps and steps[0] >= max(1, kill["step"] - 1), "the restarted replica did not heal")
+        warned = "".join(p.read(".warnings") + p.read(".log") for p in job.processes)
+        for pattern in (situation.warns, killed and situation.warns_after_kill):
+            job.require(not pattern or re.search(pattern, warned), f"no warning matches {pattern!r}")
+        return results
+
+
+def _require_refusal(job: Job, feature: str) -> None:
+    job.wait(lambda: all(p.child.poll() is not None for p in job.processes), "the refusal", [])
+    for process in job.processes:
+        named = re.search(rf"^ftkit\.errors\.\w+: .*{feature}", process.read(".log"), re.MULTILINE)
+        job.require(process.child.poll() == 1 and named, f"no error of ftkit names {feature}")
+        job.require(not process.steps(), f"{feature} was refused only after training had begun")
+
+
+def differences(found: dict, expected: dict, tolerance: float) -> dict[str, str]:
+    """Return how two results differ, by the name of the value."""
+    wrong = dict.fromkeys(found.keys() ^ expected.keys(), "is in only one of the results")
+    for name in found.keys() & expected.keys():
+        ours, theirs = found[name], expected[name]
+        if ours["type"] != theirs["type"]:
+            wrong[name] = f"is {ours['type']} instead of {theirs['type']}"
+        elif not np.allclose(ours["values"], theirs["values"], rtol=tolerance, atol=tolerance):
+            gap = np.abs(np.subtract(ours["values"], theirs["values"])).max()
+            wrong[name] = f"differs by {gap:.2g}"
+            if len(ours["values"]) == 1:
+                wrong[name] += f" ({ours['values'][0]:.4g} instead of {theirs['values'][0]:.4g})"
+    return wrong
+
+
+def compare(situation: Situation, replicas: list[dict], oracle: list[dict]) -> None:
+    """Require that each replica has the result of its rank in the oracle.
+
+    Under DDP the buffers of rank 1 hold its last batch until the next forward pass overwrites them. Replica 1
+    may therefore also hold the values of rank 0.
+    """
+    assert oracle[0], "the situation returns nothing to compare"
+    for index, found in enumerate(replicas):
+        own, first = (differences(found, oracle[i], situation.tolerance) for i in (index % len(oracle), 0))
+        wrong = [f"{name} {how}" for name, how in sorted(own.items()) if name in first]
+        if wrong:
+            raise AssertionError(
+                f"replica {index} differs from plain torch in {len(wrong)} values: {wrong[:5]}"
+            )

@@ -1,0 +1,115 @@
+"""A plain training loop, written with torch's DDP and with ftkit as the documentation ports it."""
+
+from __future__ import annotations
+
+import torch
+import torch.distributed as dist
+
+import ftkit
+from ftkit import DistributedDataParallel, Manager, Optimizer
+from tests.parity.parts import BATCH, STEPS, X, Y, mse, sgd, tensors_of
+
+
+class Loop:
+    """Wrap a model and its optimizers. Iterating begins each step and yields this rank's batch.
+
+    Args:
+        optimizers: a list among them is given to one `ftkit.Optimizer`.
+        schedulers: they are stepped after each update.
+        shared: further objects with a `state_dict`, by name. They are loaded before the model.
+        options: the arguments of `DistributedDataParallel`.
+    """
+
+    def __init__(self, run, model, *optimizers, schedulers=(), shared=None, **options):
+        self.run, self.module, self.schedulers, self.number = run, model, schedulers, 0
+        optimizers = optimizers or [sgd(model.parameters())]
+        inner = [one for entry in optimizers for one in (entry if isinstance(entry, list) else [entry])]
+        if not run.ftkit:
+            self.model = self.wrap(model, **options)
+            self.optimizers = inner
+            return
+        self.manager = Manager()
+        parts = {**(shared or {}), "model": model, **{f"inner{i}": one for i, one in enumerate(inner)}}
+        for name, part in parts.items():
+            self.manager.register_state_dict_fn(name, part.load_state_dict, part.state_dict)
+        self.model = self.wrap(model, **options)
+        self.optimizers = [
+            Optimizer(self.manager, one, schedulers if i == 0 else (), name=f"optimizer{i}")
+            for i, one in enumerate(optimizers)
+        ]
+
+    def wrap(self, model, **options):
+        if self.run.ftkit:
+            return DistributedDataParallel(self.manager, model, **options)
+        return torch.nn.parallel.DistributedDataParallel(model, **options) if self.run.size > 1 else model
+
+    @property
+    def rank(self):
+        return self.manager.participating_rank() if self.run.ftkit else self.run.index
+
+    @property
+    def committed(self):
+        return not self.run.ftkit or self.optimizers[-1].committed
+
+    def batch(self, number):
+        rows = torch.arange(number * BATCH, (number + 1) * BATCH).chunk(self.run.size)[self.rank] % len(X)
+        return X[rows], Y[rows]
+
+    def begin(self):
+        """Drop the gradients, and return the number of the step that begins."""
+        for optimizer in self.optimizers:
+            optimizer.zero_grad()
+        if self.run.ftkit:
+            self.number = self.manager.current_step()
+        self.run.reached("before_forward", self.number)
+        self.run.watch_backward(self.module, self.number)
+        return self.number
+
+    def __iter__(self):
+        while self.number < STEPS:
+            yield self.batch(self.begin())
+
+    def step(self, scaler=None):
+        for i, optimizer in enumerate(self.optimizers):
+            if i == len(self.optimizers) - 1:
+                self.run.reached("between_optimizers", self.number)
+            scaler.step(optimizer) if scaler else optimizer.step()
+        if self.committed:
+            self.run.reached("after_step", self.number)
+        for scheduler in () if self.run.ftkit else self.schedulers:
+            scheduler.step()
+        self.number = self.manager.current_step() if self.run.ftkit else self.number + 1
+
+    def mean(self, value):
+        """Average a number over the ranks."""
+        if self.run.ftkit:
+            return self.manager.average_metrics({"value": value})["value"]
+        total = torch.tensor(float(value))
+        dist.all_reduce(total)
+        return total.item() / self.run.size
+
+    def scaler(self, **options):
+        if self.run.ftkit:
+            return ftkit.GradScaler(self.manager, "cpu", **options)
+        return torch.amp.GradScaler("cpu", **options)
+
+    def train(self):
+        for x, y in self:
+            mse(self.model(x), y).backward()
+            self.step()
+        return self.finish()
+
+    def finish(self):
+        if self.run.ftkit:
+            self.manager.shutdown()
+        return tensors_of(self.module) | {"steps": self.number}
+
+
+class Notes(dict):
+    """Values of the script that all replicas share."""
+
+    def state_dict(self):
+        return dict(self)
+
+    def load_state_dict(self, state):
+        self.update(state)

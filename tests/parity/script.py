@@ -1,0 +1,75 @@
+"""Run one situation in this process, as a replica of ftkit or as a rank of the oracle."""
+
+from __future__ import annotations
+
+import atexit
+import importlib
+import json
+import logging
+import os
+import signal
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+
+@dataclass
+class Run:
+    """What a situation knows about the process that runs it."""
+
+    ftkit: bool
+    """False in the oracle."""
+    size: int
+    index: int
+    """The oracle's rank, or the number of the replica, which is the same after a restart."""
+    name: str
+    """Names the files of this process."""
+    kill: dict | None
+
+    def reached(self, moment: str, step: int) -> None:
+        """Record the progress, and send SIGKILL to this process if the test has planned that here."""
+        with Path(f"{self.name}.steps").open("a") as file:
+            print(step, file=file)
+        if self.kill == {"victim": self.index, "moment": moment, "step": step}:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def watch_backward(self, model: torch.nn.Module, step: int) -> None:
+        """Reach the moment `in_backward` when the first trained parameter gets its gradient."""
+        if self.kill == {"victim": self.index, "moment": "in_backward", "step": step}:
+            first = next(p for p in model.parameters() if p.requires_grad)
+            first.register_hook(lambda _: self.reached("in_backward", step))
+
+
+def flatten(value: object, name: str = "") -> dict[str, dict]:
+    """Turn nested results into lists of numbers by name, which the test can read without torch."""
+    if isinstance(value, dict):
+        return {k: v for key, part in value.items() for k, v in flatten(part, f"{name}/{key}").items()}
+    tensor = torch.as_tensor(value).detach().to_dense().resolve_conj()
+    numbers = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    return {name: {"type": f"{tensor.dtype}{[*tensor.shape]}", "values": numbers.double().flatten().tolist()}}
+
+
+def main(order: dict) -> None:
+    os.chdir(order["folder"])
+    run = Run(**order["run"])
+    warnings = logging.FileHandler(f"{run.name}.warnings")
+    warnings.setLevel(logging.WARNING)
+    logging.getLogger("ftkit").addHandler(warnings)
+    if not run.ftkit and run.size > 1:
+        dist.init_process_group("gloo", Path("store").resolve().as_uri(), world_size=run.size, rank=run.index)
+    function = getattr(importlib.import_module(order["module"]), order["function"])
+    torch.set_default_dtype(torch.float64)
+    torch.manual_seed(0)
+    Path(f"{run.name}.json").write_text(json.dumps(flatten(function(run, **order["arguments"]))))
+    if not run.ftkit and dist.is_initialized():
+        dist.barrier()
+    # Unloading the frameworks would take longer than the training did.
+    atexit._run_exitfuncs()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

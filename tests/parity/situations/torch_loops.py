@@ -1,0 +1,279 @@
+"""Plain loops: optimizers, schedules, changes of structure, and ports of distributed scripts."""
+
+import schedulefree
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.utils import clip_grad_norm_, prune
+from torch.optim import lr_scheduler, swa_utils
+
+import ftkit
+from tests.parity.catalog import situation
+from tests.parity.loop import Loop, Notes
+from tests.parity.parts import BATCH, STEPS, Formula, X, Y, mlp, mse, sgd, tensors_of, tokens
+
+
+def muon_and_adamw(model):
+    matrices, others = ([p for p in model.parameters() if (p.dim() == 2) == want] for want in (True, False))
+    return [torch.optim.Muon(matrices, 0.02), torch.optim.AdamW(others, 0.02)]
+
+
+@situation(kind="optimizers", moment="between_optimizers")
+def muon_and_adamw_wrapped_one_by_one(run):
+    model = mlp()
+    return Loop(run, model, *muon_and_adamw(model)).train()
+
+
+@situation(kind="optimizers")
+def muon_and_adamw_in_one_wrapper(run):
+    model = mlp()
+    optimizers = muon_and_adamw(model)
+    return Loop(run, model, optimizers, schedulers=[lr_scheduler.StepLR(o, 3) for o in optimizers]).train()
+
+
+@situation(kind="optimizers", moment="between_optimizers")
+def sparse_adam_beside_adam(run):
+    model = Formula(
+        lambda m, x: m.net(m.embed(tokens(x)).mean(1)), embed=nn.Embedding(10, 4, sparse=True), net=mlp()
+    )
+    sparse = torch.optim.SparseAdam(model.embed.parameters(), 0.05)
+    return Loop(run, model, sparse, torch.optim.Adam(model.net.parameters(), 0.02)).train()
+
+
+@situation(kind="optimizers", moment="between_optimizers")
+def two_optimizers_share_a_scaler_and_a_clipped_norm(run):
+    model = mlp()
+    loop = Loop(run, model, sgd(model[0].parameters()), torch.optim.RMSprop(model[2].parameters()))
+    scaler = loop.scaler(growth_interval=3)
+    for x, y in loop:
+        scaler.scale(mse(loop.model(x), y)).backward()
+        for optimizer in loop.optimizers:
+            scaler.unscale_(optimizer)
+        clip_grad_norm_(model.parameters(), 0.2)
+        loop.step(scaler)
+        scaler.update()
+    return loop.finish() | {"scale": scaler.get_scale()}
+
+
+@situation(kind="optimizers", refused="LBFGS")
+def lbfgs_with_a_closure(run):
+    """LBFGS changes the weights between several backward passes, so no single vote can cover its step."""
+    model = mlp()
+    loop = Loop(run, model, torch.optim.LBFGS(model.parameters(), max_iter=2))
+
+    def closure():
+        loop.optimizers[0].zero_grad()
+        loss = mse(loop.model(X), Y)
+        loss.backward()
+        return loss
+
+    loop.optimizers[0].step(closure)
+    return loop.finish()
+
+
+@situation(kind="healing")
+def overflow_on_one_rank_skips_the_update(run):
+    loop = Loop(run, mlp())
+    scaler = loop.scaler(growth_interval=2)
+    for x, y in loop:
+        factor = float("inf") if (loop.number, loop.rank) == (2, 1) else 1.0
+        scaler.scale(mse(loop.model(x), y) * factor).backward()
+        loop.step(scaler)
+        scaler.update()
+    return loop.finish() | {"scale": scaler.get_scale()}
+
+
+@situation(kind="healing")
+def schedule_free_adamw(run):
+    model = mlp()
+    optimizer = schedulefree.AdamWScheduleFree(model.parameters(), 0.02, warmup_steps=3)
+    optimizer.train()
+    result = Loop(run, model, optimizer).train()
+    optimizer.eval()
+    return result
+
+
+@situation(kind="healing")
+def warm_up_then_cosine_with_nadam(run):
+    model = mlp()
+    optimizer = torch.optim.NAdam(model.parameters(), 0.02)
+    phases = [
+        lr_scheduler.LinearLR(optimizer, 0.1, total_iters=3),
+        lr_scheduler.CosineAnnealingLR(optimizer, 5),
+    ]
+    return Loop(run, model, optimizer, schedulers=[lr_scheduler.SequentialLR(optimizer, phases, [3])]).train()
+
+
+@situation(kind="healing")
+def exponential_average_of_the_weights(run):
+    model = mlp()
+    average = swa_utils.AveragedModel(model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.8))
+    loop = Loop(run, model, shared={"average": average})
+    for x, y in loop:
+        mse(loop.model(x), y).backward()
+        loop.step()
+        if loop.committed:
+            average.update_parameters(model)
+    return loop.finish() | {"average": tensors_of(average)}
+
+
+class Change:
+    """A change of structure that a joining replica makes before it loads the rest of the state."""
+
+    def __init__(self, function):
+        self.function, self.made = function, False
+
+    def make(self):
+        if not self.made:
+            self.function()
+        self.made = True
+
+    def state_dict(self):
+        return {"made": self.made}
+
+    def load_state_dict(self, state):
+        if state["made"]:
+            self.make()
+
+
+def train_with_change(run, model, optimizer, function):
+    change = Change(function)
+    loop = Loop(run, model, optimizer, shared={"change": change})
+    for x, y in loop:
+        if loop.number == 2:
+            change.make()
+        mse(loop.model(x), y).backward()
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="healing")
+def pruning_in_the_middle(run):
+    model = mlp()
+    return train_with_change(
+        run, model, sgd(model.parameters()), lambda: prune.l1_unstructured(model[0], "weight", 0.5)
+    )
+
+
+@situation(kind="healing")
+def parameter_group_added_in_the_middle(run):
+    model = mlp()
+    optimizer = torch.optim.Adam(model[2].parameters(), 0.02)
+
+    def add():
+        model[0].zero_grad()
+        optimizer.add_param_group({"params": model[0].parameters(), "lr": 0.005})
+
+    return train_with_change(run, model, optimizer, add)
+
+
+@situation(kind="ports", oracle_size=1)
+def gradients_from_autograd_grad_are_clipped(run):
+    model = mlp()
+    loop = Loop(run, model)
+    for x, y in loop:
+        gradients = torch.autograd.grad(mse(loop.model(x), y), [*model.parameters()])
+        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            parameter.grad = gradient
+        if run.ftkit:
+            ftkit.clip_grad_norm_(loop.manager, model.parameters(), 0.1)
+        else:
+            clip_grad_norm_(model.parameters(), 0.1)
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="ports")
+def loss_made_only_of_input_gradients_is_clipped(run):
+    """A force field is trained on the derivative of its energy with respect to the input."""
+    model = mlp()
+    loop = Loop(run, model)
+    for x, y in loop:
+        energy = loop.model(x.requires_grad_()).square().sum()
+        mse(torch.autograd.grad(energy, x, create_graph=True)[0], y).backward()
+        clip_grad_norm_(model.parameters(), 0.1)
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="ports")
+def loss_normalized_by_an_all_reduced_count(run):
+    loop = Loop(run, mlp())
+    for x, y in loop:
+        mask = y > 0
+        ((loop.model(x) - y)[mask].square().sum() / loop.mean(mask.sum())).backward()
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="ports", oracle_size=1)
+def contrastive_loss_over_gathered_rows(run):
+    loop = Loop(run, mlp())
+    for x, y in loop:
+        rows = torch.cat([loop.model(x), y], 1)
+        left, right = (ftkit.all_gather(loop.manager, rows)[0] if run.ftkit else rows).chunk(2, 1)
+        nn.functional.cross_entropy(left @ right.T, torch.arange(BATCH)).backward()
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="ports", step=4)
+def nested_loop_over_a_rollout(run):
+    """As in PPO, three steps train on what the policy produced at the start of a round."""
+    model, notes = mlp(), Notes(round=-1, old=torch.zeros(2 * BATCH, 4))
+    loop = Loop(run, model, shared={"rollout": notes})
+    for _ in loop:
+        if notes["round"] != loop.number // 3:
+            notes.update(round=loop.number // 3, old=model(X[: 2 * BATCH]).detach())
+        rows = slice(loop.rank, 2 * BATCH, 2)
+        ratio = (loop.model(X[rows]) - notes["old"][rows]).exp()
+        (-torch.min(ratio * Y[rows], ratio.clamp(0.9, 1.1) * Y[rows]).mean()).backward()
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="ports", warns="(?i)(identical|same) (batch|data|sample|input)")
+def script_that_takes_every_replica_for_rank_zero(run):
+    rank = dist.get_rank() if run.ftkit and dist.is_initialized() else 0
+    loop = Loop(run, mlp())
+    for _ in loop:
+        rows = slice(loop.number * BATCH + rank, (loop.number + 1) * BATCH, 2)
+        mse(loop.model(X[rows]), Y[rows]).backward()
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="ports", warns_after_kill="(?i)repeat\\w* .*(batch|data)")
+def iterator_that_starts_again_after_a_restart(run):
+    """The script is wrong after a restart, so the test requires a warning instead of equal weights."""
+    batches = zip(X[run.index :: 2].split(2), Y[run.index :: 2].split(2), strict=True)
+    loop = Loop(run, mlp())
+    for _ in loop:
+        x, y = next(batches)
+        mse(loop.model(x), y).backward()
+        loop.step()
+    return {"steps": loop.finish()["steps"]}
+
+
+@situation(kind="loaders", oracle_size=1)
+def global_batch_in_uneven_micro_batches(run):
+    loop, data = Loop(run, mlp()), torch.utils.data.TensorDataset(X[:76], Y[:76])
+    if run.ftkit:
+        loader = ftkit.DataLoader(loop.manager, data, 3, shuffle=False, global_batch_size=10, epochs=1)
+    else:
+        loader = ([batch] for batch in torch.utils.data.DataLoader(data, 10))
+    for batches in loader:
+        loop.begin()
+        for x, y in batches:
+            (mse(loop.model(x), y) * getattr(loader, "loss_scale", 1)).backward()
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="size", starts_late=True)
+def first_step_waits_for_the_expected_replicas(run):
+    model = mlp()
+    optimizer = sgd(model.parameters())
+    return Loop(
+        run, model, optimizer, schedulers=[lr_scheduler.OneCycleLR(optimizer, 0.1, STEPS + 1)]
+    ).train()

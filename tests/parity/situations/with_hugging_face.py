@@ -1,0 +1,305 @@
+"""Trainer, Accelerate, PEFT and TRL, compared with their own use of DDP."""
+
+import accelerate
+import datasets
+import peft
+import tokenizers
+import torch
+import transformers
+from torch import nn
+from torch.utils.data import DataLoader, RandomSampler, WeightedRandomSampler
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
+
+from ftkit.accelerate import Accelerator
+from ftkit.transformers import FtkitCallback
+from tests.parity.catalog import situation
+from tests.parity.parts import BATCH, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
+
+WORDS = ["<pad>", "<eos>", *"abcdefghij"]
+
+
+class Regression(nn.Module):
+    def __init__(self, net=None):
+        super().__init__()
+        self.net = net or mlp()
+
+    def forward(self, labels):
+        return {"loss": mse(self.net(X[labels]), Y[labels])}
+
+
+class Counting(Tally):
+    def forward(self, labels):
+        return {"loss": super().forward(labels)}
+
+
+class Progress(transformers.TrainerCallback):
+    def __init__(self, run):
+        self.run = run
+
+    def on_step_begin(self, args, state, control, model, **_):
+        self.run.reached("before_forward", state.global_step)
+        self.run.watch_backward(model, state.global_step)
+
+    def on_step_end(self, args, state, control, **_):
+        self.run.reached("after_step", state.global_step - 1)
+
+
+def rows(number=32):
+    return [{"labels": row} for row in range(number)]
+
+
+def arguments(run, kind=TrainingArguments, **options):
+    quiet = {"report_to": [], "disable_tqdm": True, "logging_strategy": "no", "save_strategy": "no"}
+    usual = {"per_device_train_batch_size": BATCH // run.size, "num_train_epochs": 2, "learning_rate": 0.02}
+    usual |= {"train_sampling_strategy": "sequential", "use_cpu": True, "bf16": False}
+    return kind("output", **quiet | usual | options)
+
+
+def callbacks(run, *more):
+    return [*([FtkitCallback()] if run.ftkit else []), Progress(run), *more]
+
+
+def train(trainer, resume=None):
+    before = {name: p.detach().clone() for name, p in trainer.model.named_parameters()}
+    trainer.train(resume_from_checkpoint=resume)
+    after = tensors_of(trainer.model)
+    assert any((after[name] - old).abs().max() > 1e-3 for name, old in before.items()), "nothing was learned"
+    return after | {"steps": trainer.state.global_step}
+
+
+def fit(run, model, data, *more, evaluation=None, **options):
+    given = arguments(run, **options)
+    return train(
+        Trainer(model, given, train_dataset=data, eval_dataset=evaluation, callbacks=callbacks(run, *more))
+    )
+
+
+@situation(kind="loaders")
+def shuffled_epochs_hold_each_sample_once(run):
+    plain = {"optim": "sgd", "lr_scheduler_type": "constant", "max_grad_norm": 0}
+    return fit(run, Counting(), rows(), train_sampling_strategy="random", **plain)
+
+
+@situation(kind="loaders")
+def dataloader_drop_last(run):
+    return fit(run, Regression(), rows(38), dataloader_drop_last=True)
+
+
+@situation(kind="loaders", step=6)
+def shuffled_stream_over_three_epochs(run):
+    stream = datasets.Dataset.from_list(rows()).to_iterable_dataset(4).shuffle(seed=1, buffer_size=8)
+    return fit(run, Regression(), stream, max_steps=12)
+
+
+@situation(kind="loaders")
+def trainer_subclass_with_a_weighted_sampler(run):
+    class Weighted(Trainer):
+        def _get_train_sampler(self, *_):
+            return WeightedRandomSampler(torch.arange(1.0, 33), 32, generator=seeded())
+
+    return train(Weighted(Regression(), arguments(run), train_dataset=rows(), callbacks=callbacks(run)))
+
+
+@situation(kind="options")
+def split_batches(run):
+    return fit(
+        run, Regression(), rows(), per_device_train_batch_size=8, accelerator_config={"split_batches": True}
+    )
+
+
+@situation(kind="options", step=4)
+def accumulation_with_a_remainder(run):
+    return fit(run, Regression(), rows(40), gradient_accumulation_steps=2, num_train_epochs=3, warmup_steps=2)
+
+
+@situation(kind="healing")
+def schedule_free_optimizer(run):
+    return fit(
+        run,
+        Regression(),
+        rows(),
+        optim="schedule_free_radam",
+        lr_scheduler_type="constant",
+        num_train_epochs=4,
+    )
+
+
+@situation(kind="healing")
+def adafactor_with_early_stopping_and_the_best_model(run):
+    best = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
+    stop = transformers.EarlyStoppingCallback(2, early_stopping_threshold=10)
+    return fit(
+        run, Regression(), rows(), stop, evaluation=rows(16), optim="adafactor", num_train_epochs=6, **best
+    )
+
+
+@situation(kind="healing", step=6, moment="before_forward")
+def restart_from_a_checkpoint_of_the_current_step(run):
+    given = arguments(run, save_strategy="steps", save_steps=3, num_train_epochs=3)
+    trainer = Trainer(Regression(), given, train_dataset=rows(), callbacks=callbacks(run))
+    return train(trainer, resume=run.ftkit or None)
+
+
+@situation(kind="size", starts_late=True)
+def epochs_and_warm_up_sized_by_the_expected_replicas(run):
+    return fit(run, Regression(), rows(), lr_scheduler_type="cosine", warmup_steps=0.25)
+
+
+# The language models compute their losses in float32, so their situations use SGD and a wider tolerance.
+
+
+def llama(kind=LlamaForCausalLM):
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    special = {"pad_token_id": 0, "eos_token_id": 1, "bos_token_id": None}
+    return kind(LlamaConfig(vocab_size=len(WORDS), initializer_range=0.3, **sizes, **special))
+
+
+def tokenizer():
+    words = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({word: i for i, word in enumerate(WORDS)}, "<pad>")
+    )
+    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<eos>")
+
+
+def sentence(seed):
+    return " ".join(WORDS[i] for i in torch.randint(2, len(WORDS), (2 + seed % 5,), generator=seeded(seed)))
+
+
+def fit_language_model(run, model, *more, **options):
+    words = tokenizer()
+    data = [{"input_ids": words(sentence(i))["input_ids"]} for i in range(64)]
+    collate = transformers.DataCollatorForLanguageModeling(words, mlm=False)
+    given = arguments(run, optim="sgd", learning_rate=0.5, **options)
+    return train(Trainer(model, given, collate, data, callbacks=callbacks(run, *more)))
+
+
+@situation(kind="options", tolerance=1e-5)
+def tokens_averaged_across_devices_with_checkpointing(run):
+    return fit_language_model(run, llama(), gradient_accumulation_steps=2, gradient_checkpointing=True)
+
+
+@situation(kind="healing", tolerance=1e-5)
+def lora_with_dora_and_a_trained_head(run):
+    config = peft.LoraConfig(
+        r=2, target_modules=["q_proj", "v_proj"], use_dora=True, modules_to_save=["lm_head"]
+    )
+    return fit_language_model(run, peft.get_peft_model(llama(), config), num_train_epochs=1)
+
+
+@situation(kind="healing", tolerance=1e-5)
+def prompt_tuning(run):
+    config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    return fit_language_model(run, peft.get_peft_model(llama(), config), num_train_epochs=1)
+
+
+def trl_fit(run, trainer, config, data, *, model=None, more=None, **options):
+    given = arguments(
+        run, config, **{"optim": "sgd", "learning_rate": 0.5, "gradient_checkpointing": False} | options
+    )
+    data = datasets.Dataset.from_list(data)
+    parts = {
+        "args": given,
+        "train_dataset": data,
+        "processing_class": tokenizer(),
+        "callbacks": callbacks(run),
+    }
+    made = trainer(model or llama(), **parts, **(more or {}))
+    reference = getattr(made, "ref_model", None)
+    return train(made) | {"reference": tensors_of(reference) if reference else {}}
+
+
+def preferences():
+    return [
+        {"prompt": sentence(i), "chosen": " " + sentence(i + 50), "rejected": " " + sentence(i + 99)}
+        for i in range(32)
+    ]
+
+
+@situation(kind="healing", tolerance=1e-5)
+def sft_on_completions_with_lora(run):
+    data = [{"prompt": sentence(i), "completion": " " + sentence(i + 50)} for i in range(32)]
+    return trl_fit(run, SFTTrainer, SFTConfig, data, more={"peft_config": peft.LoraConfig(r=2)})
+
+
+@situation(kind="healing", tolerance=1e-5)
+def dpo_with_a_reference_that_follows_the_policy(run):
+    following = {"sync_ref_model": True, "ref_model_sync_steps": 2, "ref_model_mixup_alpha": 0.5}
+    return trl_fit(run, DPOTrainer, DPOConfig, preferences(), more={"ref_model": llama()}, **following)
+
+
+class Reproducible(LlamaForCausalLM):
+    """Sample by a seed that follows from the prompts, so that a restart does not change the completions."""
+
+    def generate(self, input_ids, **options):
+        torch.manual_seed(int(input_ids.sum()))
+        return super().generate(input_ids=input_ids, **options)
+
+
+def reward(completions, **_):
+    return [
+        float(text.count("a") + text.count("b") - text.count("c") + len(text) / 7) for text in completions
+    ]
+
+
+def grpo(run, **options):
+    usual = {"num_generations": 4, "max_completion_length": 4, "shuffle_dataset": False, "max_steps": 8}
+    data, more = [{"prompt": sentence(i)} for i in range(16)], {"reward_funcs": reward}
+    return trl_fit(
+        run, GRPOTrainer, GRPOConfig, data, model=llama(Reproducible), more=more, **usual | options
+    )
+
+
+@situation(kind="healing", tolerance=1e-5)
+def grpo_with_one_step_for_each_generation(run):
+    return grpo(run)
+
+
+@situation(kind="healing", tolerance=1e-5, moment="before_forward")
+def grpo_that_reuses_its_completions(run):
+    return grpo(run, num_iterations=2)
+
+
+def accelerate_fit(run, loader, *, net=None, clip=None, handlers=(), **options):
+    kind = Accelerator if run.ftkit else accelerate.Accelerator
+    accelerator, net = kind(cpu=True, kwargs_handlers=[*handlers], **options), net or mlp()
+    optimizer = sgd(net.parameters())
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
+    model, optimizer, loader, schedule = accelerator.prepare(net, optimizer, loader, schedule)
+    for _ in accelerator.epochs(3) if run.ftkit else range(3):
+        for batch in loader:
+            step = accelerator.manager.current_step() if run.ftkit else 0
+            run.reached("before_forward", step)
+            run.watch_backward(net, step)
+            with accelerator.accumulate(model):
+                accelerator.backward(mse(model(X[batch]), Y[batch]))
+                if clip and accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), clip)
+                optimizer.step()
+                schedule.step()
+                optimizer.zero_grad()
+            run.reached("after_step", step)
+    accelerator.end_training()
+    return tensors_of(net) | {"learning_rate": schedule.get_last_lr()}
+
+
+@situation(kind="options")
+def accelerate_accumulates_clips_and_steps_the_schedule(run):
+    return accelerate_fit(run, DataLoader(range(40), 4), clip=0.1, gradient_accumulation_steps=2)
+
+
+@situation(kind="loaders")
+def accelerate_with_a_seeded_random_sampler(run):
+    return accelerate_fit(run, DataLoader(range(32), 4, sampler=RandomSampler(range(32), generator=seeded())))
+
+
+@situation(kind="loaders")
+def accelerate_dispatches_a_stream(run):
+    return accelerate_fit(run, DataLoader(Stream(range(32)), 4))
+
+
+@situation(kind="forward", victim=1)
+def accelerate_with_batch_norm_and_ddp_options(run):
+    handler = accelerate.DistributedDataParallelKwargs(broadcast_buffers=True, find_unused_parameters=True)
+    return accelerate_fit(run, DataLoader(range(32), 4), net=mlp(nn.BatchNorm1d(6)), handlers=[handler])

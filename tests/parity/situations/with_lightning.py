@@ -1,0 +1,291 @@
+"""Lightning's Trainer and Fabric, compared with their own DDP strategies."""
+
+import lightning as L
+import torch
+import torchmetrics
+from lightning.pytorch import callbacks
+from torch import nn
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, WeightedRandomSampler
+
+from ftkit.lightning import FtkitStrategy
+from ftkit.lightning.fabric import FtkitStrategy as FabricStrategy
+from tests.parity.catalog import situation
+from tests.parity.parts import BATCH, EpochSampler, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
+
+ROWS = range(32)
+
+
+class Module(L.LightningModule):
+    """Train a network on batches of row numbers."""
+
+    def __init__(self, net=None, optimizers=lambda module: sgd(module.parameters())):
+        super().__init__()
+        self.net, self.make_optimizers = net or mlp(), optimizers
+
+    def training_step(self, rows):
+        return mse(self.net(X[rows]), Y[rows])
+
+    def validation_step(self, rows):
+        self.log("error", mse(self.net(X[rows]), Y[rows]), sync_dist=True, batch_size=len(rows))
+
+    def configure_optimizers(self):
+        return self.make_optimizers(self)
+
+
+class Counting(Module):
+    def __init__(self):
+        super().__init__(Tally(), lambda module: torch.optim.SGD(module.parameters(), 1.0))
+
+    def training_step(self, rows):
+        return self.net(rows, self.current_epoch)
+
+
+class Progress(L.Callback):
+    def __init__(self, run):
+        self.run, self.step = run, 0
+
+    def on_train_batch_start(self, trainer, module, *_):
+        self.step = trainer.global_step
+        self.run.reached("before_forward", self.step)
+        self.run.watch_backward(module, self.step)
+
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        if optimizer is not trainer.optimizers[0]:
+            self.run.reached("between_optimizers", self.step)
+
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.global_step > self.step:
+            self.run.reached("after_step", self.step)
+
+
+def in_order(run, rows=ROWS, **options):
+    return DataLoader(rows, BATCH // run.size, **options)
+
+
+def fit(run, module, data=None, validation=None, *, callbacks=(), ddp=None, resume=None, **options):
+    """Train for three epochs. `data=False` leaves the loaders to the module."""
+    if run.ftkit:
+        where = {"strategy": FtkitStrategy(**(ddp or {})), "devices": 1}
+    else:
+        strategy = L.pytorch.strategies.DDPStrategy(**(ddp or {})) if run.size > 1 else "auto"
+        where = {"strategy": strategy, "devices": run.size}
+    quiet = dict.fromkeys(
+        ["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False
+    )
+    defaults = {"max_epochs": 3, "num_sanity_val_steps": 0, "limit_val_batches": 1.0 if validation else 0}
+    trainer = L.Trainer(
+        accelerator="cpu", callbacks=[Progress(run), *callbacks], **where, **quiet | defaults | options
+    )
+    data = in_order(run) if data is None else None if data is False else data
+    trainer.fit(module, data, validation, ckpt_path=resume)
+    return tensors_of(module) | {"steps": trainer.global_step, "epochs": trainer.current_epoch}
+
+
+@situation(kind="loaders")
+def shuffled_epochs_hold_each_sample_once(run):
+    return fit(run, Counting(), in_order(run, shuffle=True))
+
+
+@situation(kind="loaders")
+def drop_last_with_a_remainder(run):
+    return fit(run, Module(), in_order(run, range(36), drop_last=True))
+
+
+@situation(kind="loaders")
+def short_last_batch(run):
+    return fit(run, Module(), in_order(run, range(28)))
+
+
+@situation(kind="loaders")
+def own_distributed_sampler_gets_the_epoch(run):
+    sampler = DistributedSampler(ROWS, num_replicas=2, rank=run.index, seed=5)
+    return fit(run, Module(), in_order(run, sampler=sampler), use_distributed_sampler=False)
+
+
+@situation(kind="loaders")
+def seeded_weighted_sampler(run):
+    sampler = WeightedRandomSampler(torch.arange(1.0, 33), 32, generator=seeded())
+    return fit(run, Counting(), in_order(run, sampler=sampler))
+
+
+@situation(kind="loaders")
+def batch_sampler_around_a_sequential_sampler(run):
+    batches = BatchSampler(torch.utils.data.SequentialSampler(range(30)), 3, drop_last=False)
+    return fit(run, Module(), DataLoader(range(30), batch_sampler=batches), max_epochs=2)
+
+
+@situation(kind="loaders")
+def stream_that_the_script_has_split(run):
+    return fit(run, Module(), in_order(run, Stream(ROWS[run.index :: 2])))
+
+
+class Curriculum(torch.utils.data.Dataset):
+    offset = 0
+
+    def __len__(self):
+        return 32
+
+    def __getitem__(self, row):
+        return row + self.offset
+
+
+class Advance(L.Callback):
+    def __init__(self, data):
+        self.data = data
+
+    def on_train_epoch_end(self, *_):
+        self.data.offset += 32
+
+    def state_dict(self):
+        return {"offset": self.data.offset}
+
+    def load_state_dict(self, state):
+        self.data.offset = state["offset"]
+
+
+@situation(kind="loaders")
+def workers_see_a_dataset_that_changes_between_epochs(run):
+    data = Curriculum()
+    return fit(run, Module(), in_order(run, data, num_workers=1), callbacks=[Advance(data)])
+
+
+@situation(kind="loaders")
+def loader_reloaded_in_every_epoch(run):
+    class Growing(Module):
+        def train_dataloader(self):
+            return in_order(run, range(24 + 8 * self.current_epoch))
+
+    return fit(run, Growing(), False, reload_dataloaders_every_n_epochs=1)
+
+
+@situation(kind="loaders")
+def limited_batches_restart_in_each_epoch(run):
+    return fit(run, Module(), in_order(run, range(64)), limit_train_batches=3)
+
+
+@situation(kind="options", step=4)
+def accumulation_with_a_remainder_and_clipping(run):
+    return fit(run, Module(), in_order(run, range(40)), accumulate_grad_batches=2, gradient_clip_val=0.1)
+
+
+@situation(kind="options", oracle_size=1)
+def sync_batchnorm_flag(run):
+    return fit(run, Module(mlp(nn.BatchNorm1d(6))), sync_batchnorm=run.size > 1)
+
+
+@situation(kind="options")
+def strategy_finds_unused_parameters(run):
+    module = Module(optimizers=lambda m: torch.optim.AdamW(m.parameters(), 0.02, weight_decay=0.1))
+    module.unused = nn.Linear(2, 2)
+    return fit(run, module, ddp={"find_unused_parameters": True, "gradient_as_bucket_view": True})
+
+
+@situation(kind="healing")
+def plateau_schedule_and_early_stopping(run):
+    def optimizers(module):
+        optimizer = sgd(module.parameters())
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1, threshold=0.9)
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": plateau, "monitor": "error"}}
+
+    stop = callbacks.EarlyStopping("error", min_delta=10, patience=3)
+    return fit(
+        run, Module(optimizers=optimizers), None, in_order(run, range(64, 80)), callbacks=[stop], max_epochs=6
+    )
+
+
+@situation(kind="healing", step=9)
+def stochastic_weight_averaging(run):
+    averaging = callbacks.StochasticWeightAveraging(0.02, swa_epoch_start=2, annealing_epochs=2, device=None)
+    return fit(run, Module(), callbacks=[averaging], max_epochs=4)
+
+
+@situation(kind="healing")
+def pruning_callback(run):
+    pruning = callbacks.ModelPruning("l1_unstructured", amount=0.2, use_lottery_ticket_hypothesis=False)
+    return fit(run, Module(), callbacks=[pruning])
+
+
+@situation(kind="healing", oracle_size=1)
+def backbone_finetuning(run):
+    """DDP never averages parameters that were frozen at the start, so one process is the oracle."""
+    module = Module(optimizers=lambda m: sgd(p for p in m.parameters() if p.requires_grad))
+    module.backbone = module.net[0]
+    return fit(run, module, callbacks=[callbacks.BackboneFinetuning(1)])
+
+
+@situation(kind="healing", step=4, moment="before_forward")
+def restart_from_a_checkpoint_of_the_current_step(run):
+    saving = callbacks.ModelCheckpoint("checkpoints", save_last=True)
+    return fit(run, Module(), callbacks=[saving], enable_checkpointing=True, resume="last")
+
+
+@situation(kind="optimizers", step=10, moment="between_optimizers")
+def two_manual_optimizers_after_one_backward_pass(run):
+    class Manual(Module):
+        def training_step(self, rows):
+            self.zero_grad()
+            self.manual_backward(super().training_step(rows))
+            for optimizer in self.optimizers():
+                optimizer.step()
+
+    module = Manual(
+        optimizers=lambda m: [sgd(m.net[0].parameters()), torch.optim.Adam(m.net[2].parameters())]
+    )
+    module.automatic_optimization = False
+    return fit(run, module)
+
+
+@situation(kind="ports")
+def metric_over_the_last_training_epoch(run):
+    class Measured(Module):
+        def training_step(self, rows):
+            self.metric(self.net(X[rows]), Y[rows])
+            self.log("training_error", self.metric, on_step=False, on_epoch=True)
+            return super().training_step(rows)
+
+    module = Measured()
+    module.metric = torchmetrics.MeanSquaredError()
+    return fit(run, module) | {"error": module.trainer.callback_metrics["training_error"]}
+
+
+@situation(kind="size", starts_late=True)
+def schedule_sized_by_estimated_stepping_batches(run):
+    def optimizers(module):
+        optimizer = sgd(module.parameters())
+        cycle = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, module.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": cycle, "interval": "step"}]
+
+    return fit(run, Module(optimizers=optimizers))
+
+
+def fabric_fit(run, loader, clip=None):
+    where = {"strategy": FabricStrategy(), "devices": 1} if run.ftkit else {"strategy": "ddp", "devices": 2}
+    fabric, net = L.Fabric(accelerator="cpu", **where), mlp()
+    fabric.launch()
+    optimizer = sgd(net.parameters())
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    model, optimizer, schedule = fabric.setup(net, optimizer, scheduler=schedule)
+    loader = fabric.setup_dataloaders(loader)
+    for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
+        for rows in loader:
+            optimizer.zero_grad()
+            step = fabric.strategy.manager.current_step() if run.ftkit else schedule.last_epoch
+            run.reached("before_forward", step)
+            run.watch_backward(net, step)
+            fabric.backward(mse(model(X[rows]), Y[rows]))
+            if clip:
+                fabric.clip_gradients(model, optimizer, max_norm=clip)
+            optimizer.step()
+            schedule.step()
+            run.reached("after_step", step)
+    return tensors_of(net)
+
+
+@situation(kind="options")
+def fabric_with_clipping_and_a_schedule(run):
+    return fabric_fit(run, in_order(run), clip=0.1)
+
+
+@situation(kind="loaders")
+def fabric_tells_a_sampler_the_epoch(run):
+    return fabric_fit(run, in_order(run, sampler=EpochSampler(32)))

@@ -1,0 +1,34 @@
+"""Each situation gives the result of plain torch, without a fault and with a kill and a rejoin."""
+
+import pytest
+
+from tests.parity import harness
+from tests.parity.catalog import KINDS, situations
+
+SITUATIONS = situations()
+
+
+def cases():
+    for one in SITUATIONS:
+        if not one.refused:
+            yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=pytest.mark.slow)
+        yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=pytest.mark.slow)
+
+
+@pytest.fixture(scope="module")
+def oracles():
+    return {}
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(("situation", "killed"), [*cases()])
+def test_ftkit_trains_what_torch_trains(situation, killed, oracles, etcd_url, tmp_path):
+    key = situation.module, situation.name
+    if key not in oracles:
+        oracles[key] = harness.run_oracle(situation, tmp_path / "oracle")
+    replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=killed)
+    harness.compare(situation, replicas, oracles[key])
+
+
+def test_the_situations_cover_every_kind():
+    assert {one.kind for one in SITUATIONS} == set(KINDS)
