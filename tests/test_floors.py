@@ -47,6 +47,7 @@ NEIGHBOURS = {
     ("ftkit.local", "ftkit.data"),
     ("ftkit.frameworks", "ftkit.algorithms"),
     ("ftkit.frameworks", "ftkit.data"),
+    ("ftkit.transformers", "ftkit.accelerate"),
 }
 """Imports between units of one floor that are wanted: one thing in several files, or a tool of the other."""
 

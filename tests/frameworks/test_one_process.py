@@ -191,7 +191,7 @@ def test_trl(tmp_path: Path) -> None:
 
 def test_more_replicas_than_an_epoch_counts_are_told(caplog: pytest.LogCaptureFixture) -> None:
     """Else three epochs are six passes over the data, and nobody knows."""
-    from ftkit.transformers import _warn_of_passes
+    from ftkit.transformers.callback import _warn_of_passes
 
     assert not _warn_of_passes(3.0, 2, 2)
     assert not caplog.records

@@ -9,7 +9,7 @@ from statistics import fmean
 
 import pytest
 
-from ftkit.transformers import _whole
+from ftkit.transformers.callback import _whole
 from tests.runtime.cluster import Cluster
 
 SCRIPT = Path(__file__).with_name("transformers_script.py")
