@@ -27,6 +27,7 @@ docs/sharding
 docs/gpus
 docs/local-training
 docs/loops
+docs/options
 ```
 ```{toctree}
 :caption: Run it
