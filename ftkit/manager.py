@@ -238,6 +238,14 @@ class Manager(DeprecatedManagerNames):
         self._engine.need_quorum()
         return self._engine.step.num_replicas()
 
+    def planned_replicas(self) -> int:
+        """Return the number of replica groups for which to size epochs and schedules.
+
+        It follows from the setting `expected_replicas`, is the same on all members, and does not change when
+        replicas join or leave. It is available before the first step.
+        """
+        return self._engine.bootstrap.planned_replicas()
+
     def participating_rank(self) -> int:
         """Return this group's place among them."""
         return self._engine.participating_rank()

@@ -271,7 +271,7 @@ class Settings:
 
     @property
     def planned_replicas(self) -> int:
-        """The number of replica groups by which epochs and schedules are sized.
+        """The planned size of the job according to this process; `Manager.planned_replicas` asks the job.
 
         It is `expected_replicas`, limited to the sizes that a quorum can have, or `min_replicas` if
         `expected_replicas` is not set.

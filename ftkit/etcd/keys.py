@@ -85,6 +85,7 @@ class JobKeys:
         self.control = self.prefix + "control/"
         self.timeline = self.prefix + "timeline/"
         self.stats = self.prefix + "stats/"
+        self.sizes = self.prefix + "sizes/"
 
     def member_of(self, replica_id: str) -> str:
         """Return the key of a member's record."""

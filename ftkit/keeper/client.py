@@ -26,7 +26,7 @@ from ftkit import errors
 from ftkit.config import Settings, launch_news
 from ftkit.core import events as ev
 from ftkit.core.model import Quorum
-from ftkit.errors import FtkitError, KeeperError
+from ftkit.errors import EtcdUnavailable, FtkitError, KeeperError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import make_progress_memory, progress_path
 from transport.net import MAX_FRAME, Connection, connect
@@ -128,6 +128,28 @@ class KeeperClient:
         self._greet(self._dial(time.monotonic() + self._settings.timeout))
         self._reader = threading.Thread(target=self._run, name="ftkit-keeper", daemon=True)
         self._reader.start()
+
+    def ask_size(self, address: KeeperAddress) -> int:
+        """Return the number of replicas by which all members of the job size epochs and schedules.
+
+        Raises:
+            EtcdUnavailable: the keeper could not ask etcd within `timeout`.
+        """
+        settings = self._settings
+        self._address, deadline = address, time.monotonic() + settings.timeout
+        while True:
+            connection = self._dial(deadline)
+            try:
+                _tell(connection, msg.Size(settings.planned_replicas))
+                return msgspec.json.decode(connection.recv(deadline), type=msg.Size).replicas
+            except OSError:  # the time is over, or the keeper has died and is being replaced
+                if time.monotonic() >= deadline:
+                    raise EtcdUnavailable(
+                        f"could not read the planned size of job {settings.job!r} within "
+                        f"{settings.timeout:g} s (timeout); etcd is expected at {', '.join(settings.etcd)}"
+                    ) from None
+            finally:
+                connection.close()
 
     def send(self, message: msg.ToKeeper) -> None:
         """Send a message; while there is no keeper, the next one gets it."""

@@ -23,6 +23,7 @@ from ftkit.etcd.keys import JobKeys
 from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import Admission, Admitted, own_config
 from ftkit.keeper.core_driver import CoreDriver
+from ftkit.keeper.job_size import JobSize
 from ftkit.keeper.liveness import LivenessMonitor
 from ftkit.keeper.news import Herald
 from ftkit.keeper.processes import pid_space
@@ -97,6 +98,7 @@ class Keeper:
             on_admitted=self._on_admitted,
             on_error=self._on_error,
         )
+        self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
         self._liveness = LivenessMonitor(
             self._loop,
             self._on_end,
@@ -185,6 +187,7 @@ class Keeper:
             peer.close()
             return
         self._ranks[hello.rank] = peer
+        self._size.keep(hello.planned_replicas)
         self._herald.unit = "round" if hello.trains_locally else "step"
         if self._is_local(hello) and not self._liveness.reports(hello.rank):
             self._liveness.add(hello.rank, hello.pid)
@@ -241,6 +244,8 @@ class Keeper:
         rank = self._rank_of(peer)
         if isinstance(message, msg.Hello):
             self._on_hello(peer, message)
+        elif isinstance(message, msg.Size):
+            self._size.agree(message.replicas, lambda size: self._soon(tell, peer, msg.Size(size)))
         elif rank is None:
             return  # it was refused
         elif isinstance(message, ev.Goodbye):
@@ -288,6 +293,7 @@ class Keeper:
         if os.getppid() != self._parent:  # `liveness.py` knows it sooner, unless the kernel is an old one
             self._on_end(0, "ended")
         self._core.look()
+        self._size.refresh()
         self._publish()
         for rank, peer in self._ranks.items():
             if rank not in self._stopped:  # it reads nothing now

@@ -72,6 +72,17 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     run: Run = Run()
     may_be_left_out: bool = False
     """Whether the script can leave this training out, where the others are in a later one."""
+    planned_replicas: int = 0
+    """The size of the job that an earlier keeper has reported to the rank, or 0."""
+
+
+class Size(msgspec.Struct, frozen=True, tag="size"):
+    """The planned size of the job. A rank sends its own value, and the keeper answers with the job's value.
+
+    The rank uses a separate connection for this, because it may ask before it can say `Hello`.
+    """
+
+    replicas: int
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
@@ -106,5 +117,5 @@ class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
     """Keeper to rank: etcd has the group's goodbye; the keeper ends."""
 
 
-ToKeeper: TypeAlias = Hello | RankEvent
+ToKeeper: TypeAlias = Hello | Size | RankEvent
 ToRank: TypeAlias = Welcome | RankEffect | Heartbeat | Refused | Gone

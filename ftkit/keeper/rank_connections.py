@@ -46,6 +46,6 @@ def listen_for_ranks(
             return server
 
 
-def tell(rank: Peer, message: msg.ToRank) -> None:
+def tell(rank: Peer, message: msg.ToRank | msg.Size) -> None:
     """Send a rank a message soon; never waits."""
     rank.send(msgspec.json.encode(message))

@@ -30,6 +30,10 @@ class LoneKeeper(KeeperClient):
         self._on_message(msg.Welcome(job_token=uuid.uuid4().hex))
         self._on_message(msg.Heartbeat(etcd_age_s=-math.inf))  # it never waits for word from etcd
 
+    def ask_size(self, address: KeeperAddress) -> int:
+        """Return 1: there are no other groups."""
+        return 1
+
     def send(self, message: msg.ToKeeper) -> None:
         """Offer a quorum of this group alone to a rank that asks for one, and let it leave."""
         if isinstance(message, ev.Want):

@@ -61,8 +61,9 @@ class Bootstrap:
         self._number = next(_starts)
         self._training = _trainings[settings.job, settings.replica_id]
         self.may_be_left_out = False
-        self._layout: tuple[str, ...] = ()
         """Whether the script goes on to the next training when the others are there already."""
+        self._layout: tuple[str, ...] = ()
+        self._planned_replicas = 0
         kind = LoneKeeper if settings.alone else KeeperClient
         self.keeper = kind(
             settings,
@@ -126,7 +127,21 @@ class Bootstrap:
             trains_locally=self._state.beside_training,
             run=msgspec.structs.replace(own_run(settings.run_id), training=self._training),
             may_be_left_out=self.may_be_left_out,
+            planned_replicas=self._planned_replicas,
         )
+
+    def planned_replicas(self) -> int:
+        """Return the planned size of the job, which is the same on all members; the first call asks etcd."""
+        if not self._planned_replicas:
+            self._planned_replicas = size = self.keeper.ask_size(self._address or self.keeper.address())
+            if self._settings.expected_replicas is not None and size != self._settings.planned_replicas:
+                logger.warning(
+                    "this replica expects %d replicas, but it sizes epochs and schedules for %d, like the "
+                    "replicas that started before it; set expected_replicas to the same value on all hosts",
+                    self._settings.planned_replicas,
+                    size,
+                )
+        return self._planned_replicas
 
     def join(self, interrupted: Callable[[], bool]) -> Welcome:
         """Become a member of the job, unless `interrupted` meanwhile; costs nothing the second time.

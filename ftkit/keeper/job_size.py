@@ -1,0 +1,77 @@
+"""Agree with the other replica groups on the number of replicas by which epochs and schedules are sized.
+
+Groups may be configured differently: `ftkit launch` knows only the groups of its own host, and a group that
+is added by hand may have no value at all. A framework needs the number before its replica can join the job,
+so the agreement cannot be part of the admission. Each group that uses the number stores it under
+`sizes/<replica_id>` with its lease, and a group that asks later adopts the oldest stored value.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+from ftkit.errors import EtcdError
+from ftkit.etcd.client import Etcd
+from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.lease import LeaseKeeper
+
+logger = logging.getLogger(__name__)
+
+_RETRY_S = 0.2
+
+
+class JobSize:
+    """The planned size of the job, as one keeper knows it. All requests to etcd run in the background."""
+
+    def __init__(self, etcd: Etcd, keys: JobKeys, replica_id: str, lease: LeaseKeeper) -> None:
+        self._etcd, self._lease = etcd, lease
+        self._prefix, self._key = keys.sizes, keys.sizes + replica_id
+        self._lock = threading.Lock()
+        self._agreed = 0
+        self._stored_with = 0
+        """The lease with which the key was written, or is being written."""
+
+    def agree(self, own: int, answer: Callable[[int], None]) -> None:
+        """Call `answer` with the job's size, which is `own` if no other live group has stored a size."""
+        threading.Thread(target=lambda: answer(self._store(own)), name="keeper size", daemon=True).start()
+
+    def keep(self, size: int) -> None:
+        """Store a size that was agreed through an earlier keeper of this group."""
+        self._agreed = self._agreed or size
+
+    def refresh(self) -> None:
+        """Write the key again if its lease was lost."""
+        if self._agreed and self._stored_with != self._lease.id and not self._lock.locked():
+            self.agree(self._agreed, lambda size: None)
+
+    def _store(self, own: int) -> int:
+        with self._lock:
+            while True:
+                try:
+                    if lease := self._lease.id:
+                        return self._try_to_store(own, lease)
+                except EtcdError as error:
+                    logger.debug("could not store the planned size of the job: %s", error)
+                time.sleep(_RETRY_S)
+
+    def _try_to_store(self, own: int, lease: int) -> int:
+        size = self._agreed or self._oldest()
+        if not size:  # several groups may get here at the same time: the first write wins
+            self._etcd.put(self._key, str(own).encode(), lease)
+            size = self._oldest() or own
+            if size == own:  # a second write would make this key newer than the keys of the losers
+                self._agreed, self._stored_with = size, lease
+        if self._stored_with != lease:
+            self._etcd.put(self._key, str(size).encode(), lease)
+        self._agreed, self._stored_with = size, lease
+        return size
+
+    def _oldest(self) -> int:
+        """Return the size that was stored first, or 0 if there is none."""
+        found, _ = self._etcd.list(self._prefix)
+        return min(((kv.mod_revision, int(kv.value)) for kv in found if kv.value.isdigit()), default=(0, 0))[
+            1
+        ]
