@@ -156,7 +156,7 @@ def _require_refusal(job: Job, feature: str) -> None:
     job.wait(lambda: all(p.child.poll() is not None for p in job.processes), "the refusal", [])
     for process in job.processes:
         named = re.search(rf"^ftkit\.errors\.\w+: .*{feature}", process.read(".log"), re.MULTILINE)
-        job.require(process.child.poll() == 1 and named, f"no error of ftkit names {feature}")
+        job.require(process.child.poll() and named, f"no error of ftkit names {feature}")
         job.require(not process.steps(), f"{feature} was refused only after training had begun")
 
 

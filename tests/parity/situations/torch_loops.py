@@ -212,7 +212,7 @@ def contrastive_loss_over_gathered_rows(run):
     for x, y in loop:
         rows = torch.cat([loop.model(x), y], 1)
         left, right = (ftkit.all_gather(loop.manager, rows)[0] if run.ftkit else rows).chunk(2, 1)
-        nn.functional.cross_entropy(left @ right.T, torch.arange(BATCH)).backward()
+        nn.functional.cross_entropy(left @ right.T, torch.arange(len(left))).backward()
         loop.step()
     return loop.finish()
 

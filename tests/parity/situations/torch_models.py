@@ -12,11 +12,12 @@ from tests.parity.loop import Loop
 from tests.parity.parts import Formula, X, mlp, mse, tokens
 
 
-@situation(kind="tensors")
+@situation(kind="tensors", oracle_size=1)
 def complex_weight_used_as_its_adjoint(run):
+    """DDP itself raises an error for a gradient with the conjugate bit, so one process is the oracle."""
     weight = nn.Parameter(torch.randn(4, 4, dtype=torch.complex128))
     model = Formula(lambda m, x: (torch.fft.fft(x) @ m.weight.mH).abs(), weight=weight)
-    return Loop(run, model, torch.optim.Adam(model.parameters(), 0.05)).train()
+    return Loop(run, model).train()
 
 
 @situation(kind="tensors")
@@ -87,13 +88,17 @@ def tied_weights_around_an_lstm(run):
     return Loop(run, model).train()
 
 
-@situation(kind="tensors", victim=1)
-def buffer_that_grows_in_every_step(run):
+def growing_bank():
     def remember(m, x):
         m.bank = torch.cat([m.bank, x.detach().mean(0, keepdim=True)])
         return x - m.bank.mean(0)
 
-    return Loop(run, mlp(Formula(remember, bank=torch.zeros(1, 6)))).train()
+    return Formula(remember, bank=torch.zeros(1, 6))
+
+
+@situation(kind="tensors", victim=1)
+def buffer_that_grows_in_every_step(run):
+    return Loop(run, mlp(growing_bank())).train()
 
 
 @situation(kind="tensors", victim=1, tolerance=1e-6)
