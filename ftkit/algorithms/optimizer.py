@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Protocol
 
 import torch
@@ -271,7 +272,8 @@ class Optimizer(torch.optim.Optimizer):
         So a joiner can receive its peers' state in place.
         """
         if not self.optimizer.state:
-            materialize_optimizer_state(self.optimizer)
+            with suppress(ConfigError):  # for example, a schedule-free optimizer before its `train()`
+                materialize_optimizer_state(self.optimizer)
         return self.optimizer.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -65,9 +65,10 @@ def _first_state(
     # A copy, not zeros: some optimizers keep a master copy of the parameter in their state.
     stand_in = torch.nn.Parameter(parameter.detach().clone())
     stand_in.grad = torch.zeros_like(stand_in)
-    decay = group.get("weight_decay")
     group["params"] = [stand_in]
-    if decay is not None:
+    # Schedule-free optimizers and others count their steps in the groups, also in the empty ones.
+    before = [dict(each) for each in optimizer.param_groups]
+    if group.get("weight_decay") is not None:
         group["weight_decay"] = 0.0  # L2 decay would enter the moments
     try:
         with torch.no_grad():
@@ -78,9 +79,10 @@ def _first_state(
             f"the state of {type(optimizer).__name__} could not be created on a gradient of zeros: {e}"
         ) from e
     finally:
+        for each, entries in zip(optimizer.param_groups, before, strict=True):
+            each.clear()
+            each.update(entries)
         group["params"] = []
-        if decay is not None:
-            group["weight_decay"] = decay
         state: dict[str, Any] = optimizer.state.pop(stand_in, {})
     for key, value in (("step", 0), ("mu_product", 1), ("mu", 1), ("eta", group.get("lr"))):
         if key in state and value is not None:
