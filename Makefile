@@ -1,7 +1,9 @@
 # Everything a fresh clone needs: each target sets up a virtual environment of its own, once.
 #
 #   make test    run the quick tests        make demo    see a job survive the loss of a replica
-#   make check   lint, types, all tests     make clean   remove what these made
+#   make check   lint, types and tests      make clean   remove what these made
+#   make check-all  the check, plus the tests that install packages or repeat a scenario, plus `make timing`
+#   make timing  the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
 #   make docs    build/site: these pages and the API reference, as a site
 #   make chaos   each fault alone with 2, 3 and 5 groups, 100 kills, three etcds, five seeds; proven from the logs
 #   make soak    the same for MINUTES=30, with a fault every few seconds and one SEED
@@ -21,10 +23,10 @@ TORCH  ?= 2.15.0
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 
-.PHONY: help venv test check demo docs chaos soak newest emulated release clean
+.PHONY: help venv test check check-all timing demo docs chaos soak newest emulated release clean
 
 help:
-	@sed -n '3,12s/^# \{0,1\}//p' Makefile
+	@sed -n '3,14s/^# \{0,1\}//p' Makefile
 
 venv: $(STAMP)
 
@@ -46,6 +48,12 @@ test: $(STAMP)
 
 check: $(STAMP)
 	@PYTHON=$(BIN)/python scripts/check $(ARGS)
+
+check-all: $(STAMP)
+	@PYTHON=$(BIN)/python scripts/check --all $(ARGS)
+
+timing: $(STAMP)
+	@$(BIN)/python -m pytest --timing -m 'timing and not long' $(ARGS)
 
 demo: $(STAMP)
 	@$(BIN)/ftkit demo $(ARGS)

@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 
 from ftkit.etcd.embedded import EtcdServer
+from tests import timing
+from tests.runtime import warm
 
 # What a shell has started in the background ignores SIGINT, and so would all that the tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -50,6 +52,16 @@ def install_apart(folder: Path, *packages: str) -> str:
     return str(folder)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--timing", action="store_true", help="check the exact latency bounds; needs an idle machine"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    timing.is_exact = config.getoption("--timing")
+
+
 def pytest_collection_finish() -> None:
     """Spare the garbage collector what is imported by now: to look at all that stops all threads for long."""
     gc.freeze()
@@ -60,6 +72,7 @@ def pytest_sessionfinish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    timing.is_marked = item.get_closest_marker("timing") is not None
     if item.get_closest_marker("gpu"):
         import torch  # most tests do without
 
@@ -76,6 +89,13 @@ def _signals() -> Iterator[None]:
     for number, handler in before.items():
         if signal.getsignal(number) is not handler:
             signal.signal(number, handler)
+
+
+@pytest.fixture
+def fork_server() -> Iterator[None]:
+    """Fork the Python processes that the test starts from a server that has imported torch."""
+    with warm.forking():
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -14,14 +14,14 @@ __all__ = ["cluster", "plain_cluster"]
 
 @pytest.fixture
 def cluster(plain_cluster: Callable[..., Cluster]) -> Callable[..., Cluster]:
-    """Spare each trainer five seconds: torchmetrics loads most of what the frameworks do.
+    """Import most of the frameworks in the fork server, which saves each trainer five seconds.
 
-    They themselves are not loaded ahead, since they read their rank from the environment then.
+    Lightning itself is not imported there, because it reads its rank from the environment at import.
     """
 
     def make(etcd: str, **settings: object) -> Cluster:
         made = plain_cluster(etcd, **settings)
-        made.loaded = ("torchmetrics",)
+        made.loaded = ("torchmetrics", "transformers.trainer")
         return made
 
     return make

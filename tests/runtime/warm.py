@@ -1,175 +1,306 @@
-"""Start trainers from processes that have loaded torch: a fork takes 0.1 s, torch takes a core for 3 s.
+"""A fork server that starts Python processes with their slow imports already done.
 
-What is forked runs its script as Python would, and ends as Python does. Only what torch reads from the
-environment while it is loaded is the same for all.
+Importing torch takes one core about 3 s, and a fork takes 0.1 s. Inside `forking()`, a command such as
+`subprocess.Popen([sys.executable, "train.py"])` is forked from a server that has imported torch. The result
+is an ordinary child of the caller: pipes, signals, exit codes and /proc behave as they do after `exec`. A
+launcher that is started in this way forks its trainers too.
+
+Two things differ from a cold start. Whatever torch reads from the environment during its import is the same
+in all processes, and so is the hash seed of processes that come from one server.
 """
 
 from __future__ import annotations
 
+import atexit
+import builtins
+import contextlib
+import ctypes
 import gc
 import importlib
+import inspect
+import io
 import itertools
 import json
 import os
 import runpy
-import select
 import signal
+import socket
 import subprocess
 import sys
+import tempfile
 import threading
-from contextlib import suppress
+import time
+import types
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from queue import Empty, SimpleQueue
-from typing import BinaryIO
+
+TORCH = ("numpy", "torch._dynamo", "ftkit.manager")  # optimizers import torch._dynamo
+KEEPER = ("ftkit.keeper.keeper", "ftkit.etcd.embedded", "ftkit.etcd.settings")
+LAUNCHERS = ("ftkit.cli.main", "torch.distributed.run", "chaos.py", "lives.py")
+"""Programs that start trainers. Each of these gets a server of its own."""
+
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_PADDING = " " * 100_000
+"""Reserves room in the server's command line and environment for those of its children."""
+_ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+_execute_cold = subprocess.Popen._execute_child
+_prctl = ctypes.CDLL(None).prctl
+_lock = threading.Lock()
 
 
-class Child:
-    """A process that was forked; to be used like `subprocess.Popen`."""
+class Server:
+    """The connection to a fork server, which must be a descendant of this process."""
 
-    def __init__(self, pid: int) -> None:
-        self.pid = pid
-        self.returncode: int | None = None
-        self._ended = threading.Event()
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._is_ready = False
 
-    def end(self, code: int) -> None:
-        """It has ended; called by who hears of that."""
-        self.returncode = code
-        self._ended.set()
+    @classmethod
+    def start(cls, modules: tuple[str, ...]) -> Server:
+        """Start a server that imports these modules. It exits when this process does."""
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            process = subprocess.Popen(
+                [sys.executable, __file__, _PADDING, *modules],
+                stdin=theirs,
+                stdout=subprocess.DEVNULL,
+                env={**_ENVIRONMENT, "OMP_NUM_THREADS": "1", "PADDING": _PADDING},
+            )
+        for clean_up in (ours.close, process.wait, process.kill):  # the last one runs first
+            atexit.register(clean_up)
+        return cls(ours)
 
-    def poll(self) -> int | None:
-        return self.returncode
+    def fork(self, request: dict, streams: list[int]) -> int:
+        """Return the pid of a new child of this process.
 
-    def wait(self, timeout: float | None = None) -> int:
-        if not self._ended.wait(timeout):
-            raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0.0)
-        assert self.returncode is not None
-        return self.returncode
-
-    def send_signal(self, number: int) -> None:
-        if self.returncode is None:
-            with suppress(ProcessLookupError):  # it has ended in this moment
-                os.kill(self.pid, number)
-
-    def terminate(self) -> None:
-        self.send_signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        self.send_signal(signal.SIGKILL)
-
-
-class Parent:
-    """A process that has loaded torch, and some more modules, seen from the tests."""
-
-    def __init__(self, modules: tuple[str, ...]) -> None:
-        self._process = subprocess.Popen(
-            [sys.executable, __file__, *modules],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**os.environ, "OMP_NUM_THREADS": "1"},
-        )
-        self._children: dict[int, Child] = {}
-        self._made: SimpleQueue[Child] = SimpleQueue()
-        threading.Thread(target=self._listen, daemon=True).start()
-
-    def start(self, words: list[str], env: dict[str, str], out: Path, err: Path) -> Child:
-        """Run a script, or a module after `-m`, with these words."""
-        order = {"words": words, "env": env, "out": str(out), "err": str(err), "folder": os.getcwd()}
-        assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(order).encode() + b"\n")
-        self._process.stdin.flush()
-        try:
-            return self._made.get(timeout=150)
-        except Empty:
-            raise AssertionError("the process that has loaded torch does not answer") from None
-
-    def _listen(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            pid, code = json.loads(line)
-            if code is None:
-                self._children[pid] = Child(pid)
-                self._made.put(self._children[pid])
-            else:
-                self._children.pop(pid).end(code)
+        The server forks twice, and the process in between exits. The kernel then hands the orphan to the
+        nearest ancestor that is a subreaper, which this process is for that moment.
+        """
+        with _lock:
+            self._is_ready = self._is_ready or self._connection.recv(16) == b"ready"
+            assert self._is_ready, "the fork server exited during its imports"
+            _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+            try:
+                socket.send_fds(self._connection, [json.dumps(request).encode()], streams)
+                return int(self._connection.recv(16))
+            finally:
+                _prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
 @cache
-def _parents(modules: tuple[str, ...]) -> itertools.cycle[Parent]:
-    # Two, as those who are forked from one have sets in one order, which in a real job they have not.
-    return itertools.cycle([Parent(modules), Parent(modules)])
+def _servers(modules: tuple[str, ...]) -> Iterator[Server]:
+    # Two servers have different hash seeds, so replicas order their sets differently, as real ones do.
+    return itertools.cycle([Server.start(modules), Server.start(modules)])
+
+
+def _can_fork(call: dict) -> bool:
+    """Return whether a call of `Popen` starts this Python with options that the server supports."""
+    if call["shell"] or not isinstance(call["args"], list | tuple) or len(call["args"]) < 2:
+        return False
+    program, first = map(str, call["args"][:2])
+    env = os.environ if call["env"] is None else call["env"]
+    names = {name for name in (*env, *_ENVIRONMENT) if name.startswith("PYTHON")} - {"PYTHONUNBUFFERED"}
+    hook = call["preexec_fn"]
+    return (
+        program == sys.executable
+        and first != __file__
+        and (first in ("-m", "-c") or first.endswith(".py"))
+        and all(env.get(name) == _ENVIRONMENT.get(name) for name in names)
+        and (hook is None or hook.__qualname__.startswith("die_with_parent."))
+        and not call["pass_fds"]
+    )
+
+
+def _execute(process: subprocess.Popen, arguments: tuple, choose_server) -> None:
+    """Replace the method of `Popen` that forks and calls `exec`, after the pipes have been created."""
+    call = inspect.signature(_execute_cold).bind(process, *arguments).arguments
+    if not _can_fork(call):
+        return _execute_cold(process, *arguments)
+    request = {
+        "command": [str(word) for word in call["args"]],
+        "env": {
+            name: str(value) for name, value in (os.environ if call["env"] is None else call["env"]).items()
+        },
+        "cwd": str(Path(call["cwd"] or ".").resolve(strict=True)),
+        "new_session": call["start_new_session"],
+        "die_with_parent": call["preexec_fn"] is not None,
+    }
+    streams = [
+        own if call[end] == -1 else call[end] for own, end in enumerate(("p2cread", "c2pwrite", "errwrite"))
+    ]
+    process.pid = choose_server(request["command"]).fork(request, streams)
+    process._child_created = True
+    ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
+    return process._close_pipe_fds(*(call[end] for end in ends))
+
+
+@contextlib.contextmanager
+def forking(loaded: tuple[str, ...] = ()) -> Iterator[None]:
+    """Fork all Python processes that `subprocess` starts, with torch and the modules in `loaded` imported."""
+
+    def choose_server(command: list[str]) -> Server:
+        return next(_servers(KEEPER if command[-1] == "ftkit.keeper" else TORCH + loaded))
+
+    before = subprocess.Popen._execute_child
+    subprocess.Popen._execute_child = lambda process, *arguments: _execute(process, arguments, choose_server)
+    try:
+        yield
+    finally:
+        subprocess.Popen._execute_child = before
+
+
+class Child(subprocess.Popen):
+    """A forked trainer that is reaped late, because its keeper reads the exit code from /proc."""
+
+    def __init__(self, *arguments, loaded: tuple[str, ...], **options) -> None:
+        self._loaded = loaded
+        self._is_zombie = False
+        super().__init__(*arguments, **options)
+
+    def _execute_child(self, *arguments) -> None:
+        _execute(self, arguments, lambda _: next(_servers(TORCH + self._loaded)))
+
+    def poll(self) -> int | None:
+        if self.returncode is None and (
+            end := os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        ):
+            self.returncode = end.si_status if end.si_code == os.CLD_EXITED else -end.si_status
+            self._is_zombie = True
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        began = time.monotonic()
+        while self.poll() is None:
+            if timeout is not None and time.monotonic() - began > timeout:
+                raise subprocess.TimeoutExpired(self.args, timeout)
+            time.sleep(0.005)
+        return self.returncode
+
+    def __del__(self) -> None:
+        if self._is_zombie:
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(self.pid, 0)
 
 
 def start(words: list[str], env: dict[str, str], out: Path, err: Path, loaded: tuple[str, ...]) -> Child:
-    """Run a script, or a module after `-m`, with some modules `loaded` already; its output goes to files."""
-    return next(_parents(loaded)).start(words, env, out, err)
+    """Fork a script, or a module after `-m`, with `loaded` imported. Its output goes to files."""
+    with out.open("ab") as stdout, err.open("ab") as stderr:
+        command = [sys.executable, *words]
+        return Child(command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=env, loaded=loaded)
 
 
-def _serve(orders: BinaryIO) -> list[str]:
-    """Fork for each order, and say who has ended; return in a forked process, with what it is to run."""
-    woken, wakes = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.set_wakeup_fd(wakes)
-    running: set[int] = set()
-    dead: list[int] = []
+# The rest of this file runs in the server and in the processes that it forks.
+
+
+def _serve(connection: socket.socket) -> list[str]:
+    """Fork for each request. Return only in a forked process, with the command that it is to run."""
+    for number in _STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    with contextlib.suppress(ConnectionError):
+        connection.send(b"ready")
     while True:
-        ready, _, _ = select.select([orders, woken], [], [])
-        while dead:  # not at once: a keeper reads there what they have died of
-            os.waitpid(dead.pop(), 0)
-        if woken in ready:
-            os.read(woken, 4096)
-            for pid in tuple(running):
-                if end := os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                    running.remove(pid)
-                    dead.append(pid)
-                    code = end.si_status if end.si_code == os.CLD_EXITED else -end.si_status
-                    print(json.dumps([pid, code]), flush=True)
-        if orders in ready:
-            line = orders.readline()
-            if not line:
-                sys.exit()
-            if pid := os.fork():
-                running.add(pid)
-                print(json.dumps([pid, None]), flush=True)
-                continue
-            signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            os.close(woken)
-            os.close(wakes)
-            return _become(json.loads(line))
+        message, streams = b"", []
+        with contextlib.suppress(ConnectionError):
+            message, streams, _, _ = socket.recv_fds(connection, 2 * len(_PADDING), 3)
+        if not message:
+            os._exit(0)
+        if not (between := os.fork()):
+            between = os.getpid()
+            if os.fork():
+                os._exit(0)
+            while os.getppid() == between:
+                time.sleep(0.001)
+            return _become(json.loads(message), streams, connection)
+        for stream in streams:
+            os.close(stream)
+        os.waitpid(between, 0)
 
 
-def _become(order: dict) -> list[str]:
-    for number, path, how in ((0, os.devnull, "rb"), (1, order["out"], "ab"), (2, order["err"], "ab")):
-        with Path(path).open(how) as file:
-            os.dup2(file.fileno(), number)
-    os.environ.clear()
-    os.environ.update(order["env"])
-    os.chdir(order["folder"])
-    return order["words"]
-
-
-def _run(words: list[str]) -> None:
-    is_module = words[0] == "-m"
-    name, *sys.argv[1:] = words[is_module:]
-    sys.path[0] = os.getcwd() if is_module else str(Path(name).parent)
-    if is_module:
-        runpy.run_module(name, run_name="__main__", alter_sys=True)
+def _become(request: dict, streams: list[int], connection: socket.socket) -> list[str]:
+    """Give this process the state that `exec` would have given it, and report its pid."""
+    command = request["command"]
+    if any(word.endswith(LAUNCHERS) for word in command[1:3]):
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        if not os.fork():
+            for descriptor in (*streams, ours.detach(), connection.detach()):
+                os.close(descriptor)
+            return _serve(theirs)
+        theirs.close()
+        server = Server(ours)
+        subprocess.Popen._execute_child = lambda process, *arguments: _execute(
+            process, arguments, lambda _: server
+        )
     else:
-        sys.argv[0] = name
-        runpy.run_path(name, run_name="__main__")
+        subprocess.Popen._execute_child = _execute_cold
+    if request["new_session"]:
+        os.setsid()
+    if request["die_with_parent"]:
+        _prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+    for number in _STOP_SIGNALS:
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    _reopen_streams(bool(request["env"].get("PYTHONUNBUFFERED")))
+    os.chdir(request["cwd"])
+    os.environ.clear()
+    os.environ.update(request["env"])
+    tempfile.tempdir = None
+    _show_in_proc(command, request["env"])
+    with connection:
+        connection.send(str(os.getpid()).encode())
+    return command
+
+
+def _reopen_streams(unbuffered: bool) -> None:
+    """Replace the server's stream objects, which remember whether their descriptors were seekable."""
+    sys.stdin = sys.__stdin__ = io.TextIOWrapper(os.fdopen(0, "rb", closefd=False))
+    out, err = (os.fdopen(number, "wb", 0 if unbuffered else -1, closefd=False) for number in (1, 2))
+    sys.stdout = sys.__stdout__ = io.TextIOWrapper(out, write_through=unbuffered)
+    sys.stderr = sys.__stderr__ = io.TextIOWrapper(err, errors="backslashreplace", line_buffering=True)
+
+
+def _show_in_proc(command: list[str], env: dict[str, str]) -> None:
+    """Overwrite the memory behind `cmdline` and `environ` in /proc, by which ftkit finds processes."""
+    bounds = [int(field) for field in Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:49]]
+    for texts, (begin, end) in ((command, bounds[:2]), (map("=".join, env.items()), bounds[2:])):
+        data = os.fsencode("\0".join(texts))[: end - begin - 1].ljust(end - begin, b"\0")
+        ctypes.memmove(begin, data, len(data))
+
+
+def _run(command: list[str]) -> None:
+    """Run a script, a module or a line of code in a new `__main__`, as the interpreter does."""
+    if "torch" in sys.modules:  # otherwise all replicas would build the same model by accident
+        sys.modules["torch"].seed()
+        sys.modules["numpy"].random.seed()
+    main = sys.modules["__main__"] = types.ModuleType("__main__")
+    main.__builtins__ = builtins
+    first, *rest = command[1:]
+    if first == "-m":
+        sys.argv[:], sys.path[0] = [first, *rest[1:]], os.getcwd()
+        runpy._run_module_as_main(rest[0])
+    elif first == "-c":
+        sys.argv[:], sys.path[0] = [first, *rest[1:]], ""
+        exec(compile(rest[0], "<string>", "exec", dont_inherit=True), vars(main))
+    else:
+        main.__file__ = os.path.abspath(first)
+        sys.argv[:], sys.path[0] = [first, *rest], str(Path(first).resolve().parent)
+        exec(compile(Path(first).read_bytes(), main.__file__, "exec", dont_inherit=True), vars(main))
+
+
+def _main() -> None:
+    connection = socket.socket(fileno=os.dup(0))
+    with open(os.devnull, "rb") as nothing:
+        os.dup2(nothing.fileno(), 0)
+    gc.disable()  # saves a quarter of the time for the imports
+    for module in sys.argv[2:]:
+        importlib.import_module(module)
+    gc.freeze()  # otherwise the collector of each child would write to all these objects, and so copy them
+    gc.enable()
+    _run(_serve(connection))
 
 
 if __name__ == "__main__":
-    import numpy
-    import torch._dynamo  # the optimizers load it
-
-    for module in sys.argv[1:]:
-        importlib.import_module(module)
-    gc.collect()
-    gc.freeze()  # else each child's collector would write to, and so copy, all of this
-    with open(0, "rb", buffering=0, closefd=False) as orders:
-        ordered = _serve(orders)
-    torch.seed()  # else all would build the same model by chance
-    numpy.random.seed()
-    _run(ordered)
+    _main()
