@@ -315,6 +315,8 @@ def test_the_three_etcds_form_a_cluster_and_their_health_check_sees_it(here):
 
 @pytest.mark.timeout(240)
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+@pytest.mark.extended
 def test_the_services_train_through_the_loss_of_a_trainer_and_of_an_etcd(here):
     """What the head of docker-compose.yml promises, with the very processes that it starts."""
     for name in ETCDS:

@@ -107,6 +107,7 @@ def test_each_page_is_in_the_menu_of_the_site(path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_the_site_builds_without_a_warning(tmp_path):
     """As `make docs` does: a broken link, a page without a way to it, a docstring that cannot be read."""
     pytest.importorskip("sphinx", reason="needs the extra `docs`, which is for Python 3.11 and newer")
@@ -167,7 +168,7 @@ def test_python_snippets_are_python(path):
 
 @pytest.mark.slow
 def test_the_readmes_script_trains_on_two_replica_groups(tmp_path):
-    """It is the first thing that somebody copies."""
+    """Users copy this script first. The test uses no fork server, so it also covers a cold start."""
     (snippet,) = (s for s in python_snippets(README) if "Manager(" in s)
     assert "< 1000" in snippet
     ending = "\nprint('done', manager.current_step())\n"
@@ -182,6 +183,7 @@ def test_the_readmes_script_trains_on_two_replica_groups(tmp_path):
     assert ran.stdout.count("done 5") == 2, ran.stdout
 
 
+@pytest.mark.usefixtures("fork_server")
 def test_the_script_for_loops_of_others_trains(tmp_path):
     (snippet,) = python_snippets(ROOT / "docs/loops.md")
     (tmp_path / "train.py").write_text(snippet, encoding="utf-8")
@@ -201,6 +203,7 @@ def test_the_script_for_loops_of_others_trains(tmp_path):
 
 @pytest.mark.timeout(220)  # it trains twice
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_the_script_for_sharded_models_trains_and_resumes_from_its_checkpoint(tmp_path):
     """A checkpoint that cannot be loaded is noticed when it is needed."""
     (snippet,) = python_snippets(ROOT / "docs/sharding.md")

@@ -17,7 +17,7 @@ Replicas = Callable[..., list[Any]]
 
 
 @pytest.fixture
-def replicas(etcd_url: str, job: str) -> Replicas:
+def replicas(etcd_url: str, job: str, fork_server: None) -> Replicas:
     """Run a function on each of some replicas, given its manager and its number; return all results."""
 
     def run_all(num: int, fn: Callable[[ftkit.Manager, int], Any], **settings: Any) -> list[Any]:

@@ -231,6 +231,7 @@ KILLED = """
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can tie a child's life to its parent's")
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_worker_does_not_outlive_its_killed_trainer() -> None:
     """It holds copies of the trainer's sockets: peers would wait for a process that is gone."""
     here = str(Path(__file__).parent)

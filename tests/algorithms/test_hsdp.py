@@ -181,6 +181,7 @@ def test_ranks_of_a_group_load_the_state_together_or_not_at_all(world: World, tm
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_tensor_parallelism_under_fsdp_is_averaged_and_healed(tmp_path: Path, etcd_url: str) -> None:
     """Two groups of 2 x 2 ranks: both cut along one dimension."""
     world = World(tmp_path, etcd_url, groups=2, ranks=4)

@@ -15,6 +15,13 @@ pytestmark = pytest.mark.slow
 
 Live = Callable[..., list[dict[str, Any]]]
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
+IN_EVERY_CHECK = ("fsdp", "tensors", "experts", "context", "1F1B+fsdp")
+"""Each kind of parallelism once. The other ways differ only in the schedule of the pipeline."""
+WAYS = [
+    pytest.param(way, marks=() if way in IN_EVERY_CHECK else pytest.mark.extended)
+    for way in cases.WAYS
+    if way not in ("whole", "offloaded")
+]
 
 
 @pytest.fixture
@@ -36,7 +43,7 @@ def live(tmp_path: Path, etcd_url: str) -> Live:
 
 
 @pytest.mark.parametrize("device", DEVICES)
-@pytest.mark.parametrize("way", [way for way in cases.WAYS if way not in ("whole", "offloaded")])
+@pytest.mark.parametrize("way", WAYS)
 def test_a_group_heals_and_another_dies_without_a_lost_step(live: Live, way: str, device: str) -> None:
     states = [told["state"] for told in live(way, device, 2, 2, 2)]
     assert states[:2] == states[2:]
@@ -44,7 +51,12 @@ def test_a_group_heals_and_another_dies_without_a_lost_step(live: Live, way: str
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize(
-    ("way", "ranks"), [("whole", (1, 1, 1)), ("fsdp", (2, 2, 1)), ("Interleaved1F1B+fsdp", (4, 4))]
+    ("way", "ranks"),
+    [
+        ("whole", (1, 1, 1)),
+        ("fsdp", (2, 2, 1)),
+        pytest.param("Interleaved1F1B+fsdp", (4, 4), marks=pytest.mark.extended),
+    ],
 )
 def test_so_it_is_with_other_numbers_of_ranks(
     live: Live, way: str, ranks: tuple[int, ...], device: str

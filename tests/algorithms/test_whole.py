@@ -21,6 +21,8 @@ from ftkit.data.stream import Stream
 
 from .trainer import build, loss_of
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 LENGTH = 601
 DEADLINE_S = 90.0
 SIZE = 13

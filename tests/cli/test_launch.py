@@ -144,6 +144,7 @@ print('done')
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_who_is_started_again_after_the_others_have_finished_does_not_begin_anew(
     start: Start, script: Path
 ) -> None:
@@ -177,6 +178,7 @@ with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_script_may_train_several_models_one_after_the_other(start: Start, script: Path) -> None:
     """That the first has been trained to its end is no reason to leave out the second."""
     write(
@@ -203,6 +205,7 @@ for name in ("first", "second"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fails", ["trainer", "trainer-1"])
+@pytest.mark.usefixtures("fork_server")
 def test_a_script_that_fails_after_training_has_failed(start: Start, script: Path, fails: str) -> None:
     """Who is started again has nothing left to do, which must not hide it; another group may have done it."""
     write(
@@ -243,6 +246,7 @@ def test_a_configuration_error_is_not_restarted(start: Start, script: Path) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_script_that_the_job_refuses_is_not_restarted(start: Start, script: Path) -> None:
     """It says why, as any error that nobody catches does; the next start would end the same way."""
     write(script, "import ftkit; ftkit.Manager(outage_grace=100, takeover_after=50)")
@@ -642,6 +646,7 @@ def etcds_below(folder: Path) -> list[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_replica_whose_state_differs_again_and_again_is_not_restarted(start: Start, script: Path) -> None:
     """Healing does not help it, nor would a new start; the others train to the end."""
     write(

@@ -65,7 +65,7 @@ def test_who_comes_back_begins_the_others_epoch(cluster: Callable[..., Cluster],
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("number", ["SIGSTOP", "SIGKILL"])
+@pytest.mark.parametrize("number", ["SIGSTOP", pytest.param("SIGKILL", marks=pytest.mark.extended)])
 def test_the_writer_is_lost_in_an_evaluation(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, number: str
 ) -> None:
@@ -112,6 +112,7 @@ def test_who_stood_still_to_the_end_writes_nothing(
 @pytest.mark.slow
 @pytest.mark.timeout(400)  # nine processes load Lightning
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+@pytest.mark.extended
 def test_groups_that_share_a_model_end_as_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, device: str
 ) -> None:

@@ -64,6 +64,7 @@ def test_another_one_saves_when_the_first_dies_in_the_last_evaluation(
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.extended
 def test_fabric_splits_a_model_over_each_group(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
@@ -92,6 +93,7 @@ def test_fabric_splits_a_model_over_each_group(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_fabric_takes_its_parts_of_what_one_process_has_saved(tmp_path: Path) -> None:
     """Weights and moments; and it writes them as one process would."""
     words = ("torch.distributed.run", "--standalone", "--nproc-per-node", "2")

@@ -15,6 +15,8 @@ from ftkit import torchft
 from ftkit.errors import ConfigError
 from tests.cli.conftest import Running
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 SCRIPT = Path(__file__).with_name("torchft_script.py")
 PAGE = Path(__file__).parents[2] / "docs/torchft.md"
 

@@ -100,7 +100,7 @@ def pool() -> Iterator[list[Peer]]:
 
 
 @pytest.fixture
-def peers(pool: list[Peer]) -> Callable[[int], list[Peer]]:
+def peers(pool: list[Peer], fork_server: None) -> Callable[[int], list[Peer]]:
     """Return a function that hands out so many living peers."""
 
     def hand_out(number: int) -> list[Peer]:

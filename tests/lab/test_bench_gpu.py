@@ -9,6 +9,8 @@ import torch
 
 from ftkit.cli.main import main
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 def test_without_a_gpu_it_says_so_and_ends_well(capsys: pytest.CaptureFixture[str]) -> None:

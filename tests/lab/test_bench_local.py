@@ -8,9 +8,12 @@ import pytest
 
 from ftkit.cli.main import main
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 
 @pytest.mark.timeout(300)  # torch is imported in six processes, on a machine that may be busy
 @pytest.mark.slow
+@pytest.mark.extended
 def test_each_figure_is_there_and_sane(capsys: pytest.CaptureFixture[str]) -> None:
     """Times are the machine's; bytes and lost steps are ours, however busy that is."""
     words = ["--sync-every", "10", "--trials", "1", "--quantize", "int8"]

@@ -8,8 +8,11 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_sharded_group_is_killed_in_its_backward_pass() -> None:
     """Its one layer is a unit of FSDP2, whose parameters are whole only within the forward."""
     words = "bench recovery --groups 2 --nproc-per-group 2 --failure backward --trials 1 --json"

@@ -11,6 +11,8 @@ from ftkit.cli.main import main
 from ftkit.errors import FtkitError
 from ftkit.lab.bench import transfer
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 
 @pytest.mark.slow
 def test_each_method_has_its_figures(capsys: pytest.CaptureFixture[str]) -> None:

@@ -30,6 +30,7 @@ def chaos(*words: object, timeout_s: float = LONG_S) -> subprocess.CompletedProc
 
 @pytest.mark.timeout(180)  # torch is imported three times, on a machine that may be busy
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_job_that_is_broken_on_purpose_loses_nothing(tmp_path: Path) -> None:
     """A real etcd, real trainers, a kill between vote and update, and what costs no new process."""
     kinds = ["kill-in-update", "flip-bit", "net-reset", "revoke-all", "kill-keeper", "etcd-compact"]

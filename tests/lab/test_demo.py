@@ -12,6 +12,8 @@ import pytest
 
 from tests.cli.conftest import Running, alive, eventually
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 LONG_S = 110.0
 Demo = Callable[..., Running]
 

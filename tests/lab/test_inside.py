@@ -59,6 +59,7 @@ def run(folder: Path, order: Order | None) -> tuple[int, list[str], list[dict]]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_kill_strikes_in_its_phase_and_is_noted_before(tmp_path: Path) -> None:
     code, lines, [row] = run(tmp_path, Order(act="kill", phase="update"))
     assert code == -signal.SIGKILL

@@ -126,6 +126,7 @@ def test_a_plan_can_be_looked_at_and_touches_nobody(
 
 @pytest.mark.timeout(240)
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_users_job_is_broken_with_the_fixtures(
     chaos_job: Callable[..., LaunchedJob], tmp_path: Path
 ) -> None:

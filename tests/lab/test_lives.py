@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "lives.py"
 
 
@@ -32,6 +34,7 @@ def live(folder: Path, rounds: int, timeout_s: float) -> None:
 
 @pytest.mark.timeout(240)  # eight trainers import torch, on a machine that may be busy
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_job_keeps_its_promises_over_all_its_lives(tmp_path: Path) -> None:
     """Killed and resumed, in the same and in an emptied etcd, while a member of the life before thaws."""
     live(tmp_path, 3, 230.0)

@@ -15,6 +15,8 @@ import torch
 
 from tests.conftest import wait_until
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 FIRST = "first-script.md"
 SPOT = "preemptible.md"
@@ -27,7 +29,7 @@ def snippets(page: str, language: str = "python") -> list[str]:
 
 def clean_environment(**more: str) -> dict[str, str]:
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_", "SLURM_"))}
-    return {**kept, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p), **more}
+    return {**kept, **more}
 
 
 def run_alone(script: str, folder: Path) -> str:
@@ -64,6 +66,7 @@ def test_the_script_for_slow_networks_saves_its_model(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(240)  # it trains twice, and long enough for the killed one to come back
 @pytest.mark.slow
+@pytest.mark.extended
 def test_the_first_script_is_killed_and_resumed(
     chaos_job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,6 +185,7 @@ def test_a_notice_that_only_the_cloud_knows_drains_the_replica(chaos_job, chaos_
     with HTTPServer(("127.0.0.1", 0), Cloud) as cloud:
         threading.Thread(target=cloud.serve_forever, daemon=True).start()
         watch = watch.replace("http://169.254.169.254", f"http://127.0.0.1:{cloud.server_port}")
+        assert set(re.findall(r"http://([\w.]+)", watch)) == {"127.0.0.1"}, "only the stand-in may be asked"
         stand_in(tmp_path, "ftkit", f'exec {sys.executable} -m ftkit.cli.main "$@"')
         environment = clean_environment(
             PATH=f"{tmp_path}:{os.environ['PATH']}",

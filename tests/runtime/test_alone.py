@@ -19,6 +19,8 @@ from ftkit.errors import FtkitError
 from ftkit.lab.processes import keepers_of
 from ftkit.manager import engine_of
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 TRAIN_LM = Path(__file__).parents[2] / "scripts" / "train_lm.py"
 
 

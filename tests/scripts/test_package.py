@@ -57,6 +57,7 @@ def test_the_readme_of_a_release_has_no_relative_links(package: Any) -> None:
 
 @pytest.mark.timeout(600)  # torch is installed once more
 @pytest.mark.slow
+@pytest.mark.extended
 def test_the_package_trains_in_a_clean_environment() -> None:
     """A clone works without what its wheel or its sdist has forgotten; who installs them has no clone."""
     ran = subprocess.run([sys.executable, str(SCRIPT)], check=False, capture_output=True, text=True)

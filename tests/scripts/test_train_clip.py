@@ -14,6 +14,8 @@ import torch
 
 from tests.cli.conftest import Running, eventually
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "train_clip.py"
 WORDS = ("--epochs", "15", "--save", "weights.pt")
 LONG_S = 90.0

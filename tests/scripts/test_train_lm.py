@@ -20,6 +20,8 @@ from ftkit.lab.oracle.protocol import steps_rise_by_one
 from ftkit.lab.oracle.samples import samples_once
 from tests.cli.conftest import Running, eventually
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "train_lm.py"
 SMALL = ("--width", 32, "--layers", 1, "--context", 32, "--batch-size", 4, "--eval-every", 0, "--hash")
 LONG_S = 90.0
@@ -115,6 +117,7 @@ def test_ranks_of_a_group_split_the_batch_and_stay_equal(launch, tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_sharded_groups_go_on_when_one_is_killed_and_take_it_in_again(launch, tmp_path: Path) -> None:
     """FSDP inside of each group, and the average between them."""
     log = ("--log-jsonl", tmp_path / "log", "--log-samples", "--hash-every", 1, "--step-time", 0.05)

@@ -15,7 +15,7 @@ from ftkit.lab.job import Launch
 from ftkit.lab.processes import children_of
 from tests.conftest import install_apart, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(600)]
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 SMALL = ("--context", 16, "--batch-size", 1)

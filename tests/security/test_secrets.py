@@ -28,6 +28,7 @@ def command_lines() -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_secrets_are_told_to_nobody(auth_server: EtcdServer, job: str, start: Start) -> None:
     """etcd's password, the job's token, the stores' keys; with all logs at their most talkative."""
     ctl(auth_server, "--user=root:pw", "user", "add", f"talker:{PASSWORD}")

@@ -29,7 +29,7 @@ from ftkit.core import quorum
 BLOCK = 250
 
 
-@pytest.mark.parametrize("block", range(8))
+@pytest.mark.parametrize("block", [0, *(pytest.param(n, marks=pytest.mark.extended) for n in range(1, 8))])
 @pytest.mark.slow
 def test_no_schedule_breaks_an_invariant(block: int) -> None:
     """I1 to I10, for whatever the dice say; `scripts/simulate.py` runs as many more as one likes."""
@@ -65,10 +65,13 @@ def test_what_was_rare_stays_mended(seed: int) -> None:
 @pytest.mark.parametrize(
     "draw", [draw_outage, draw_wipe, draw_takeover, draw_planned, draw_lives, draw_questions]
 )
+@pytest.mark.parametrize(
+    "seeds", [range(20), pytest.param(range(20, 150), marks=pytest.mark.extended)], ids=["first", "more"]
+)
 @pytest.mark.slow
-def test_no_special_schedule_breaks_an_invariant(draw) -> None:  # type: ignore[no-untyped-def]
+def test_no_special_schedule_breaks_an_invariant(draw, seeds: range) -> None:  # type: ignore[no-untyped-def]
     """The stories behind I3, I7 and I8 are rare among random ones, so they are told more often here."""
-    for seed in range(150):
+    for seed in seeds:
         outcome = run(draw(seed))
         assert not outcome.violation, f"{draw.__name__}({seed}): {outcome.violation}"
 

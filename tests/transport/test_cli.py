@@ -83,6 +83,7 @@ def serve() -> Iterator[Callable[..., subprocess.Popen[str]]]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_what_serve_prints_fetches_the_very_file(
     serve: Callable[..., subprocess.Popen[str]], model: Path, tmp_path: Path
 ) -> None:
@@ -115,6 +116,7 @@ def test_what_serve_prints_fetches_the_very_file(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_serve_says_in_json_where_it_is(
     serve: Callable[..., subprocess.Popen[str]], model: Path, tmp_path: Path
 ) -> None:

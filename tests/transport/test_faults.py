@@ -92,6 +92,7 @@ def victim() -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 @pytest.mark.parametrize("sent", [signal.SIGSTOP, signal.SIGKILL], ids=["freezes", "dies"])
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_source_that_dies_or_freezes_in_the_middle_is_replaced_by_the_others(
     make_transport: Make,
     victim: tuple[subprocess.Popen[str], str],

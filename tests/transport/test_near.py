@@ -91,6 +91,7 @@ def test_memory_is_read_where_it_is(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_of_another_process_too(make_near: Make, read: list[int]) -> None:
     command = [sys.executable, "-m", "tests.transport.source_process", "5", "4"]
     with subprocess.Popen(

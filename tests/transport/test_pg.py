@@ -306,6 +306,7 @@ def test_a_source_that_does_not_send_costs_the_timeout_and_no_more(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_source_that_is_killed_half_way_costs_only_what_it_owed(
     job: Callable[..., Job], assert_same: Same
 ) -> None:

@@ -109,6 +109,7 @@ def mortal() -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_source_killed_at_half_costs_hardly_any_byte_twice(
     make_transport: Make,
     make_proxy: Callable[..., Any],
