@@ -102,10 +102,12 @@ class StepFailed(FtkitError):
 class StateDiffers(FtkitError):
     """This member's state has differed from the others' twice in a row, although it healed in between."""
 
-    def __init__(self, replica_id: str) -> None:
-        """Say what to look for."""
+    def __init__(self, replica_id: str, tensors: str = "") -> None:
+        """Name the tensors that differ, if they are known, and the likely causes."""
+        differing = f"Tensors that differ: {tensors}. " if tensors else ""
         super().__init__(
             f"{replica_id} held another state than the others twice in a row, although it healed in between. "
+            f"{differing}"
             "Look for what changes it here alone: faulty memory; another kind of processor; other versions "
             "of torch or its libraries; torch's GradScaler in place of ftkit's; a learning rate set by a "
             "step that was read before zero_grad(); random numbers in the update; gradients that the script "

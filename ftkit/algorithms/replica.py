@@ -166,6 +166,10 @@ class Replica:
         self._pass = _Pass(OUTSIDE, True, self._buckets)
         self._finish()
 
+    def state_dict(self) -> object:
+        """Return what the replicas have agreed on about the model, for a replica that joins."""
+        return None
+
     def remove(self) -> None:
         """Take the hooks off the model; its gradients stay in this group from now on."""
         while self._hooks:

@@ -1,39 +1,43 @@
-"""Make one number of all that must be equal on all replicas, so that they can compare it with every vote.
+"""Hash the tensors that must be equal on all replicas, so that a vote can compare them.
 
-That are the parameters, and what optimizers keep for them; not buffers, such as BatchNorm's averages, which
-may differ. Any single bit that flips changes the number. It is a sum, and costs reading the memory once; on a
-GPU the CPU waits for one result only.
+The hash covers parameters and their optimizer state. It does not cover buffers, which may differ. Any single
+flipped bit changes it. It is built from sums, so it reads the memory once, and on a GPU the CPU waits for one
+result only.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
 import torch
 
 from ftkit.core.drift import digest_of
 
 _SMALL = 1 << 16
-"""Bytes of a tensor that is summed together with others: each sum costs some microseconds."""
+"""Tensors below this many bytes are concatenated and summed together; each sum costs some microseconds."""
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""By the bytes of an element; others are summed byte by byte."""
+"""The integer type for each element size. Elements of other sizes are summed byte by byte."""
 
 _HALVES = {**_INTEGERS, 8: torch.int32}
-"""The same, so short that no bit is lost at `WRAP`."""
+"""Integer types that are narrow enough that no bit is lost modulo `WRAP`."""
 
 WRAP = 1 << 62
-"""Where the numbers of `total` begin anew."""
+"""The modulus of the numbers that `total` returns."""
 
 
-def digest(parameters: Iterable[torch.Tensor], optimizers: Iterable[torch.optim.Optimizer]) -> int:
-    """Return the number; a state that an optimizer has yet to create counts as zeros."""
-    # Parameters apart from what is kept for them: a bit more here and one less there would go unnoticed.
+def digest(
+    parameters: Iterable[torch.Tensor],
+    optimizers: Iterable[torch.optim.Optimizer],
+    exempt: Container[torch.Tensor] = frozenset(),
+) -> int:
+    """Hash the parameters that are not `exempt`, and their optimizer state; missing state counts as zeros."""
+    # Parameters and state are summed separately, or opposite bit flips in the two would cancel out.
     small: dict[tuple[torch.device, torch.dtype, bool], list[torch.Tensor]] = defaultdict(list)
     sums: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
     with torch.no_grad():
-        for parameter, whole in _replicated(parameters, optimizers):
+        for parameter, whole in _replicated(parameters, optimizers, exempt):
             for tensor in _plain([whole]):
                 if tensor.nbytes < _SMALL:
                     kind = tensor.device, tensor.dtype, whole is parameter
@@ -41,50 +45,59 @@ def digest(parameters: Iterable[torch.Tensor], optimizers: Iterable[torch.optim.
                 else:
                     sums[tensor.device].append(_sum(tensor))
         for (device, dtype, _), tensors in small.items():
-            # Element by element: a tensor of zeros more or less does not shift the others' bytes.
+            # Summing by element means that an extra tensor of zeros does not shift the other tensors' bytes.
             sums[device].append(torch.cat(tensors).view(_INTEGERS.get(dtype.itemsize, torch.uint8)).sum())
-        # One wait for each device.
+        # The CPU waits once for each device.
         return digest_of(n for parts in sums.values() for n in torch.stack(parts).tolist() if n)
+
+
+def checksum(tensors: Iterable[torch.Tensor]) -> int:
+    """Hash each tensor's sum, in order; tensors of zeros do not count."""
+    sums = (int(_sum(tensor)) for tensor in _plain(tensors))
+    return digest_of(number for number in sums if number)
 
 
 def total(
     parameters: Iterable[torch.Tensor],
     optimizers: Iterable[torch.optim.Optimizer],
     counts: Callable[[torch.Tensor, torch.Tensor], bool],
+    exempt: Container[torch.Tensor] = frozenset(),
 ) -> int:
-    """Return this rank's part of a number that is the same however a group divides its tensors.
+    """Return this rank's term of a hash that does not depend on how the replica group shards its tensors.
 
-    The parts are added up, modulo `WRAP`. It takes several times as long as `digest`. `counts(parameter,
-    tensor)` says whether this rank speaks for a tensor, which is the parameter or what is kept for it.
+    The caller adds the terms of all ranks modulo `WRAP`. This takes several times as long as `digest`.
+    `counts(parameter, tensor)` returns True if this rank is responsible for `tensor`, which is the parameter
+    itself or a part of its optimizer state.
     """
     found = 0
     with torch.no_grad():
-        for parameter, tensor in _replicated(parameters, optimizers):
+        for parameter, tensor in _replicated(parameters, optimizers, exempt):
             for part in _plain([tensor]) if counts(parameter, tensor) else ():
-                flat = part.contiguous().view(-1)
-                found += int(flat.view(_HALVES.get(part.dtype.itemsize, torch.uint8)).sum())
+                found += int(_flat(part).view(_HALVES.get(part.dtype.itemsize, torch.uint8)).sum())
     return found % WRAP
 
 
-def _replicated(
-    parameters: Iterable[torch.Tensor], optimizers: Iterable[torch.optim.Optimizer]
-) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Return all tensors that are equal on all replicas, each once, in an order that is the same on all.
+def state_tensors(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield the tensors of a parameter's optimizer state, in the same order on all replicas."""
+    return _tensors_in(optimizer.state.get(parameter))
 
-    Before each is the parameter that it belongs to.
-    """
+
+def _replicated(
+    parameters: Iterable[torch.Tensor],
+    optimizers: Iterable[torch.optim.Optimizer],
+    exempt: Container[torch.Tensor],
+) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield `(parameter, tensor)` once for each replicated tensor, in the same order on all replicas."""
     seen: set[int] = set()
-    optimizers = list(optimizers)
-    stepped = (p for o in optimizers for group in o.param_groups for p in group["params"])
-    for parameter in (*parameters, *stepped):
-        if id(parameter) not in seen:
+    stepped = [(o, p) for o in optimizers for group in o.param_groups for p in group["params"]]
+    for parameter in (*parameters, *(p for _, p in stepped)):
+        if id(parameter) not in seen and parameter not in exempt:
             seen.add(id(parameter))
             yield parameter, parameter
-    for optimizer in optimizers:
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                for tensor in _tensors_in(optimizer.state.get(parameter)):
-                    yield parameter, tensor
+    for optimizer, parameter in stepped:
+        if parameter not in exempt:
+            for tensor in state_tensors(optimizer, parameter):
+                yield parameter, tensor
 
 
 def _tensors_in(value: object) -> Iterator[torch.Tensor]:
@@ -99,19 +112,34 @@ def _tensors_in(value: object) -> Iterator[torch.Tensor]:
 
 
 def _plain(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Return what lies in this process's memory: of a DTensor its shard, of a quantized one its parts."""
+    """Yield the dense local tensors behind DTensors, tensor subclasses, sparse and quantized tensors."""
     for tensor in tensors:
         if hasattr(tensor, "__tensor_flatten__"):
             names, _ = tensor.__tensor_flatten__()
-            parts = [getattr(tensor, name) for name in names]  # of a DTensor its mesh, too
+            parts = [getattr(tensor, name) for name in names]  # a DTensor also lists its mesh
             yield from _plain(part for part in parts if isinstance(part, torch.Tensor))
-        elif tensor.layout is torch.strided and tensor.numel() and not tensor.is_quantized:
-            yield tensor.detach()
+        elif torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
+            continue
+        elif tensor.layout is not torch.strided:
+            sparse = tensor.detach().to_sparse_coo().coalesce()
+            yield from _plain([sparse.indices(), sparse.values()])
+        elif tensor.is_quantized:
+            yield from _plain([tensor.int_repr()])
+        elif tensor.numel():
+            plain = tensor.detach()
+            if type(plain) is not torch.Tensor:
+                plain = plain.as_subclass(torch.Tensor)
+            yield plain.resolve_conj().resolve_neg()
+
+
+def _flat(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the elements in row-major order with stride 1, which `contiguous` skips for one element."""
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,))
 
 
 def _sum(tensor: torch.Tensor) -> torch.Tensor:
-    """Add up a large tensor's memory as if it held integers of 8 bytes: fast, and without a copy."""
-    flat = tensor.contiguous().view(-1).view(torch.uint8)
+    """Sum a tensor's memory as 8-byte integers, which is fast and usually needs no copy."""
+    flat = _flat(tensor).view(torch.uint8)
     if flat.storage_offset() % 8:
         flat = flat.clone()
     whole = flat.numel() // 8 * 8

@@ -451,11 +451,13 @@ class Engine:
         return self.state.in_callback
 
     def _save_counters(self) -> object:
-        return {"batches_committed": self.step.batches_committed}
+        wrappers = [replica.state_dict() for replica in self.passes.replicas]
+        return {"batches_committed": self.step.batches_committed, "wrappers": wrappers}
 
     def _load_counters(self, state: object) -> None:
         assert isinstance(state, Mapping), "as saved"
         self.step.batches_committed = int(state["batches_committed"])
+        self.passes.receive(state.get("wrappers", []))
 
     def on_quorum(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` when the first step of a quorum has begun: on all members alike."""

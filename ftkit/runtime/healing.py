@@ -98,6 +98,18 @@ class Healer:
 
     def compare(self, rank: Rank) -> list[int]:
         """Tell the members which bits this group holds; return what all have told, for `Rank.compared`."""
+        numbers = self._exchange_digests(rank)
+        if len(set(numbers[::2]) - {0}) > 1 and self._connections.shares is None:
+            highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
+            self._state.examine(highest, is_up_to_date=rank.is_up_to_date)
+            numbers = self._exchange_digests(rank)  # the members may have exempted more parameters
+        return numbers
+
+    def differing(self) -> str:
+        """List the tensors that differed in the last comparison; empty if they are not known."""
+        return self._state.divergence.report()
+
+    def _exchange_digests(self, rank: Rank) -> list[int]:
         digest = 0
         if self._connections.shares is not None:
             digest = self.digest() * rank.is_up_to_date

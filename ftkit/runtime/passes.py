@@ -6,7 +6,7 @@ have ended tell whether the gradient of a batch is there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from typing import Protocol
 
 import torch
@@ -27,6 +27,9 @@ class Replica(Protocol):
 
     def average_what_is_owed(self) -> None:
         """Average what was only accumulated in this step."""
+
+    def state_dict(self) -> object:
+        """Return what the replicas have agreed on about the model, for a replica that joins."""
 
     def remove(self) -> None:
         """Do so no longer."""
@@ -52,6 +55,8 @@ class Passes:
         self._drops: list[Callable[[], None]] = []
         """What loaders do when the script drops gradients that it has computed in the running step."""
         self.replicas: list[Replica] = []
+        self._received: tuple[int, Sequence[object]] = (0, ())
+        """The value of `step` at the last heal, and the `state_dict` of each of the source's wrappers."""
         self.turns = Turns()
         self.begin()
 
@@ -89,6 +94,16 @@ class Passes:
                 self.replicas.remove(other)
         self.replicas.append(replica)
         self.on_end(end)
+
+    def receive(self, states: Sequence[object]) -> None:
+        """Keep the states of a peer's wrappers, also for models that are wrapped only after the heal."""
+        self._received = self.step, states
+
+    def received_for(self, replica: Replica) -> object:
+        """Return the state of the peer's counterpart of a wrapper; None unless this rank has just healed."""
+        step, states = self._received
+        index = self.replicas.index(replica)
+        return states[index] if index < len(states) and self.step <= step + 1 else None
 
     def on_end(self, fn: Callable[[], None]) -> None:
         """Call `fn` when no further backward pass follows in a step, possibly more than once."""

@@ -371,13 +371,15 @@ class Quorums:
                 plan = rank.compared(numbers)
             if plan.drifted:
                 names, others = ", ".join(plan.drifted), ", ".join(plan.sources)
-                logger.warning("%s held another state than %s at version %s", names, others, plan.version)
+                tensors = self.healer.differing() or "unknown"
+                text = "%s held another state than %s at version %s; tensors that differ: %s"
+                logger.warning(text, names, others, plan.version, tensors)
                 self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
             if own in plan.drifted:
                 self.progress.drifted(plan.version)
         if rank.drift.own_again:
             self.say_goodbye(how="gave up: its state differed from the others' twice in a row")
-            raise StateDiffers(own)
+            raise StateDiffers(own, self.healer.differing())
 
     def _heal(self) -> None:
         """Send the state to who is behind, or receive it."""

@@ -17,6 +17,7 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.recut import Part, Shares
 from ftkit.runtime.cut import boxes_of, cut_of, is_elementwise
 from ftkit.runtime.digest import digest, total
+from ftkit.runtime.divergence import Divergence, Highest
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
@@ -51,6 +52,7 @@ class StateRegistry:
         """Counts the parameters that are divided, as all groups do."""
         self.boxes: list[Box] = []
         """Which part of each of them lies on this rank."""
+        self.divergence = Divergence()
         self._has_looked = False
         """Whether the schedules were looked for."""
         self.in_callback = False
@@ -159,7 +161,11 @@ class StateRegistry:
 
     def digest(self) -> int:
         """Return one number for all that must be equal on all replicas, as far as it was declared."""
-        return digest(self._parameters(), self._optimizers)
+        return digest(self._parameters(), self._optimizers, self.divergence.exempt)
+
+    def examine(self, highest: Highest, *, is_up_to_date: bool) -> None:
+        """Find the tensors that differ between the members; all members call this together."""
+        self.divergence.examine(self._models, self._optimizers, highest, is_up_to_date=is_up_to_date)
 
     def _parameters(self) -> list[torch.Tensor]:
         """Return those of all models, none of which holds weights that FSDP2 has gathered any more."""
@@ -193,7 +199,7 @@ class StateRegistry:
             divided = number is not None and tensor.shape == parameter.shape
             return shares.speaks(self._numbers[parameter]) if divided else shares.plane.speaks
 
-        return total(self._parameters(), self._optimizers, counts)
+        return total(self._parameters(), self._optimizers, counts, self.divergence.exempt)
 
     def gpu(self) -> torch.device | None:
         """Return where all that is trained lies, if that is a GPU.
