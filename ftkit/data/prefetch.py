@@ -38,7 +38,7 @@ class MapDataset(Protocol):
         """Return one sample."""
 
 
-class _WorkerInit:
+class WorkerInit:
     """Tie a worker's life to its trainer's, then run the user's own initialisation.
 
     A forked worker inherits the trainer's sockets. If it outlived a killed trainer, even for the seconds
@@ -53,6 +53,7 @@ class _WorkerInit:
         self._tie = sys.platform == "linux" and threading.current_thread() is threading.main_thread()
 
     def __call__(self, worker: int) -> None:
+        """Initialize a worker."""
         if self._tie and os.getppid() == self._trainer:
             ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             if os.getppid() != self._trainer:
@@ -105,7 +106,7 @@ class Prefetcher:
         # torch seeds the workers from this; the global generator would be moved on by each such seed.
         self._generator = torch.Generator()
         if num_workers:
-            of_workers |= {"num_workers": num_workers, "worker_init_fn": _WorkerInit(worker_init_fn)}
+            of_workers |= {"num_workers": num_workers, "worker_init_fn": WorkerInit(worker_init_fn)}
         self._loader: torch_data.DataLoader[object] = torch_data.DataLoader(
             dataset,
             batch_sampler=self._orders,

@@ -1,332 +1,447 @@
-"""Stand in for the training DataLoader of a framework, and begin a step with each batch.
+"""Assign the batches of a framework's training loader to the replicas, and begin a step with each batch.
 
-`DealtBatches` deals the samples out once over all replicas. What has no indices, or an order of its own, each
-replica reads by itself: `OwnBatches` all of it, `SharedBatches` its share.
+The loader is the one that the framework would use under DDP. The batches of all planned ranks form one
+sequence per epoch, and a step takes as many of them as it has ranks. With the planned number of replicas each
+rank therefore gets the batches that DDP would give it. The epoch and the position in the sequence are
+replicated state, and they advance only when a step is committed.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
-from typing import Any, TypeAlias, cast
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
 
-from torch.utils import data as torch_data
+import msgspec
 
-from ftkit.config import lightning_seed
-from ftkit.data.loader import DataLoader
+from ftkit.data.stream import Span, StreamPosition, num_positions
+from ftkit.errors import FtkitError, JobMismatch
+from ftkit.frameworks import sharding
+from ftkit.frameworks.indexed import IndexedEpoch, IndexedSource, batch_size_of
+from ftkit.frameworks.proxy import LoaderProxy, inner_loader, length_of
+from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource
 from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
 
 Follow = Callable[[int | None], None]
-"""Told with each batch how many are left in this pass over the data; None: nobody knows."""
-
-
-class DealtBatches(DataLoader):
-    """This replica's part of a dataset, one pass after the other."""
-
-    def __init__(
-        self,
-        manager: Manager,
-        loader: torch_data.DataLoader[Any],
-        follow: Follow,
-        *,
-        epochs: int | None,
-        name: str,
-        seed: int | None = None,
-        gives_up: bool = False,
-    ) -> None:
-        """`seed`: of the order, the same on all replicas; by default that of the loader's own generator.
-
-        `gives_up`: the loop is the script's, which may leave batches out.
-
-        A framework that owns the loop draws all batches of a step before it votes, and leaves none out.
-        """
-        batches = loader.batch_sampler
-        assert isinstance(batches, torch_data.BatchSampler), "as `deal` has seen"
-        self._gives_up, self._follow = gives_up, follow
-        if seed is None:
-            generator = loader.generator or getattr(batches.sampler, "generator", None)
-            seed = lightning_seed() if generator is None else generator.initial_seed()
-        self.dataset = cast(Any, loader.dataset)  # torch's type promises no length
-        super().__init__(
-            manager,
-            self.dataset,
-            batches.batch_size,
-            shuffle=not isinstance(batches.sampler, torch_data.SequentialSampler),
-            seed=seed,
-            epochs=epochs,
-            num_workers=loader.num_workers,
-            prefetch_factor=loader.prefetch_factor or 2,
-            collate_fn=loader.collate_fn,
-            pin_memory=loader.pin_memory,
-            timeout=loader.timeout,
-            worker_init_fn=loader.worker_init_fn,
-            multiprocessing_context=loader.multiprocessing_context,
-            group_rank=manager.settings.group_rank,  # the ranks of a group split its batch
-            group_world_size=manager.settings.group_world_size,
-            name=name,
-        )
-        self._stream.adopts_seed = True
-        self.drawn = 0
-        """In the running step."""
-        self.pass_number = 0
-        """In which pass over the data the last batch begins."""
-        self._is_at_end = False
-        """Whether the last batch of a pass was handed out."""
-        manager.on_commit(self._forget)
-        manager.on_abort(self._forget)
-
-    def _forget(self) -> None:
-        self.drawn = 0
-
-    def __len__(self) -> int:
-        """Return the batches of one pass."""
-        return -(-self._stream.length // self._per_batch())
-
-    def __iter__(self) -> Iterator[Any]:
-        """Go on where the job is; a step that a framework has not ended with the pass goes on, too."""
-        if self._is_at_end and self.drawn and not self._gives_up:
-            return self
-        self.drawn = 0
-        return super().__iter__()
-
-    def __next__(self) -> Any:
-        """Begin the step unless it has begun, and return this replica's batch."""
-        batch = super().__next__()
-        each, length = self._per_batch(), self._stream.length
-        begin = self.num_trained + self.num_skipped + self.drawn * each
-        self.pass_number, place = divmod(begin, length)
-        left = length - place
-        self.drawn += 1
-        remaining = max(0, -(-left // each) - 1)
-        self._is_at_end = remaining == 0
-        self._follow(remaining)
-        return batch
-
+"""Called with each batch: the number of steps that follow in its epoch, or None if that is unknown."""
 
 _TRIES = 3
-"""After so many failed steps in a row the loaders of the replicas are taken for different ones."""
+"""After so many failed steps in a row, replicas that have drawn unequal numbers of batches skip them."""
+
+_FAR = 2**40
+"""A position beyond the end of every epoch."""
 
 
-class _ReadBatches:
-    """What a replica reads by itself, since only its loader knows the order."""
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """An epoch, and a position in its sequence of batches."""
 
-    def __init__(
-        self, manager: Manager, batches: Iterable[Any], follow: Follow, *, name: str, redraws: bool
-    ) -> None:
-        """`redraws`: who owns the loop draws anew after a failed step, whose batches then come again."""
-        self._manager, self._batches, self._follow = manager, batches, follow
-        self._engine = engine_of(manager)
-        self.dataset = getattr(batches, "dataset", None)
-        self._iterator: Iterator[Any] = iter(())
-        self._num_read = 0
-        """In this pass, by this replica."""
-        self._place = 0
-        """In this pass, by the job: more, right after this replica has joined or resumed."""
-        self._of_step: list[Any] = []
-        """What was read since the last vote."""
-        manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
-        self._num_failed = 0
-        """Steps in a row."""
-        manager.on_commit(self._note_commit)
-        if redraws:
-            manager.on_vote(self._tell_place)
-            manager.on_abort(self._put_back)
+    epoch: int
+    within: StreamPosition = StreamPosition()  # noqa: RUF009  # it is frozen
 
-    def _begin_to_read(self) -> None:
-        self._iterator, self._num_read, self._of_step = iter(self._batches), 0, []
-
-    def _read(self, number: int) -> list[Any]:
-        """Read the next batches, fewer at the end of the pass."""
-        found = [*islice(self._iterator, number)]
-        self._num_read += len(found)
-        self._place += len(found)
-        self._of_step += found
-        return found
-
-    def _note_commit(self) -> None:
-        self._of_step = []
-        self._num_failed = 0 if self._num_failed < _TRIES else _TRIES
-
-    def _tell_place(self) -> None:
-        """Let the vote compare the places: a script may have left out a batch."""
-        if self._num_failed < _TRIES:
-            self._engine.passes.add_position(self._place)
-
-    def _put_back(self) -> None:
-        """The step has failed: not all replicas may have begun it, and they must go on from one place."""
-        self._num_failed += 1
-        number = len(self._of_step)
-        self._iterator = chain(self._of_step, self._iterator)
-        self._num_read, self._place, self._of_step = self._num_read - number, self._place - number, []
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return which batch the running step begins with."""
-        return {"read": self._place}
-
-    def load_state_dict(self, state: Any) -> None:
-        """Go on there."""
-        self._place = int(state.get("read", 0))
+    @property
+    def first_needed(self) -> int:
+        """The lowest position that has not been trained on."""
+        return self.within.holes[0][0] if self.within.holes else self.within.position
 
 
-class OwnBatches(_ReadBatches):
-    """All that a loader has, on each replica.
+def planned_world_size(manager: Manager) -> int:
+    """Return the number of processes for which the job is planned."""
+    return manager.settings.planned_replicas * manager.settings.group_world_size
 
-    All come to the end of a pass at the same step. Who joins has the place of the others in theirs, but reads
-    from the top; so it ends its first pass early, if somebody knows how long one is.
+
+class Batches(LoaderProxy):
+    """This rank's batches of a loader, whose attributes it forwards.
+
+    Args:
+        manager: the manager of this replica.
+        loader: the loader that the framework would use under DDP.
+        follow: called with each batch that is drawn.
+        name: distinguishes the loaders of one job.
+        splits: Accelerate's `DataLoaderConfiguration`, if the loader is to be divided as Accelerate does it.
+        restarts: whether `iter()` abandons an epoch that has begun, as it does in a script's own loop.
+        epoch_of: returns the framework's epoch. When that increases, the data begins a new epoch, too.
+        on_iter: called at the start of `iter()`.
     """
 
     def __init__(
         self,
         manager: Manager,
-        batches: Iterable[Any],
+        loader: Any,
         follow: Follow,
         *,
         name: str,
-        redraws: bool,
-        reads_ahead: bool,
+        splits: Any = None,
+        restarts: bool = False,
+        epoch_of: Callable[[], int] | None = None,
+        on_iter: Callable[[], None] = lambda: None,
     ) -> None:
-        """`reads_ahead`: of a pass without a length, a framework draws each batch a step early."""
-        super().__init__(manager, batches, follow, name=name, redraws=redraws)
-        self._length = 0
-        """Of a pass; 0 until one has ended."""
-        self._has_trained = False
-        """Whether a step was committed since this replica began to read."""
-        self._reads_ahead = reads_ahead and not _has_length(batches)
+        self._manager, self._engine, self._follow = manager, engine_of(manager), follow
+        self._name, self._splits, self._restarts, self._epoch_of = name, splits, restarts, epoch_of
+        self._on_iter = on_iter
+        self._open: dict[int, IndexedEpoch | StreamedEpoch] = {}
+        self._use(loader)
+        # Replicated.
+        self._place = _Place(0)
+        """What the job has trained on in committed steps."""
+        self._first_epoch = 0
+        self._framework_epoch: int | None = None
+        self._begun: dict[str, Any] = {}
+        """The world size, the batch size and the number of batches with which the committed epoch began."""
+        self._agreed_world_size = 0
+        # Of the running step.
+        self._after: _Place | None = None
+        """The place once the step is committed; None if no batch has been drawn."""
+        self._assigned: list[tuple[str, int]] = []
+        """Each replica with a position that it has taken."""
+        self._stands_in = False
+        self._ranks: dict[str, int] = {}
+        """The number of ranks of each replica, if these numbers may differ."""
+        # Of this process.
+        self._loop: int | None = None
+        """The epoch at whose end the running iteration stops; None until its first batch."""
+        self._next_loop = 0
+        self._next_unseen: int | None = None
+        """The epoch after the last one for which this process has run the samplers."""
+        self._num_failed = self._reached = 0
+        self._received: tuple[object, dict[str, Any]] | None = None
+        """Random states that were loaded, with the source that got them, until an epoch is opened."""
+        manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
+        manager.on_vote(self._add_position)
+        manager.on_commit(self._commit)
+        manager.on_abort(self._abort)
+        self._engine.on_quorum(self._agree)
+        self._engine.declare_data(lambda: False, self._close)
 
-    def _note_commit(self) -> None:
-        super()._note_commit()
-        self._has_trained = True
+    def _use(self, loader: Any) -> None:
+        split, planned = None, planned_world_size(self._manager)
+        if self._splits:
+            from ftkit.frameworks import accelerated  # Accelerate is optional
+
+            loader, split = accelerated.prepare(loader, self._splits, planned)
+        self._loader, inner = loader, inner_loader(loader)
+        samplers = sharding.samplers_of(inner) if split is None and sharding.has_indices(inner) else []
+        self._source: IndexedSource | StreamedSource
+        if samplers and length_of(samplers[0]) is not None and length_of(samplers[0]) == length_of(inner):
+            self._source = IndexedSource(loader)
+        else:
+            self._source = StreamedSource(loader, split, planned if split else 1)
+        self._is_planned = self._source.is_shared and self._source.world_size == planned
+        """Whether the loader was sharded for the planned size, which may change when the job is joined."""
+
+    def replace(self, loader: Any) -> None:
+        """Continue with another loader, which the framework has built for a new epoch."""
+        self._close()
+        self._use(loader)
+        self._next_unseen = _FAR  # its samplers have missed no epoch
+
+    def _close(self) -> None:
+        self._open.clear()
+        self._source.close()
+
+    # -- questions -------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        """Return the steps of a pass, if the loader can say that."""
-        return len(self._batches)  # type: ignore[arg-type]
+        """Return the number of steps of an epoch with the planned number of replicas."""
+        return self._source.num_steps(self._world_size())
 
-    def __iter__(self) -> OwnBatches:
-        """Begin to read anew; a framework may do so twice before it trains."""
-        left_in_middle = self._num_read > 0 and self._has_trained
-        self._place = 0 if left_in_middle else self._place - self._num_read
-        self._has_trained = False
-        self._begin_to_read()
-        return self
+    def _world_size(self) -> int:
+        return planned_world_size(self._manager) if self._is_planned else self._source.world_size
+
+    @property
+    def data_epoch(self) -> int:
+        """The epoch of the next batch that has not been committed."""
+        return self._place.epoch
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether the last batch of the running iteration has been drawn."""
+        return self._loop is not None and (self._after or self._place).epoch > self._loop
+
+    @property
+    def has_committed_end(self) -> bool:
+        """Whether the last batch of the running iteration has been committed."""
+        return self._loop is not None and self._place.epoch > self._loop
+
+    @property
+    def stands_in(self) -> bool:
+        """Whether the last batch only fills a step for which the epoch had too few batches left."""
+        return self._stands_in
+
+    # -- iteration -------------------------------------------------------------------------------------
+
+    def __iter__(self) -> Iterator[Any]:
+        """Begin an iteration, which ends with the epoch of its first batch."""
+        self._on_iter()
+        loop = self._loop
+        if loop is not None and self._restarts:
+            self._manager.finish_step()
+            has_trained = self._after is not None and self._engine.passes.num_begun > 0
+            if self.is_at_end:
+                if self._after is not None and not has_trained:  # the script has only read the data
+                    self._move_to(self._after)
+            elif has_trained or self._place.within.position:
+                self._move_to(_Place(loop + 1))
+            else:  # the script has only looked at the first batches
+                self._after, self._assigned = None, []
+        if loop is not None and self.is_at_end:
+            self._next_loop = loop + 1
+        self._loop = None
+        return _Iteration(self)
 
     def __next__(self) -> Any:
-        """Begin the step, and return the next batch."""
+        """Begin a step unless one is running, and return this rank's batch."""
+        self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
+        self._stop_at_end()  # without beginning a step, because the peers may have finished
         self._manager.start_step()
-        self._follow(None)
-        if self._place > self._num_read and self._place >= self._length > 0:  # others were there before
-            self._num_read = self._place = 0
+        self._follow_framework()
+        while True:
+            self._stop_at_end()
+            start = self._after or self._place
+            epoch = self._epoch(start)
+            start = self._after or self._place
+            count = sum(self._takes().values()) if self._source.is_shared else 1
+            total = epoch.length(start.within.position + count + 1)
+            if self._loop is None and (total == 0 or not start.within.ended(total)):
+                self._loop = max(start.epoch, self._next_loop)
+            if not start.within.ended(total):
+                return self._draw(epoch, start, count, total)
+            self._move_to(_Place(start.epoch + 1))
+
+    def _stop_at_end(self) -> None:
+        if self.is_at_end:
+            for epoch in self._open.values():
+                epoch.close()
             raise StopIteration
-        found = self._read(1)
-        if not found:
-            self._length = self._num_read
-            # Of who has joined in the middle: the others have been in their next pass for a while.
-            self._num_read, self._place = 0, max(0, self._place - self._length)
-            raise StopIteration
-        return found[0]
+
+    def _follow_framework(self) -> None:
+        """Begin a new epoch if the framework has, and number the first epoch as the script does."""
+        if self._epoch_of is not None:
+            known, self._framework_epoch = self._framework_epoch, self._epoch_of()
+            if known is not None and self._framework_epoch > known:
+                self._loop = self._received = None
+                if self._place.within.position:
+                    self._move_to(_Place(self._place.epoch + 1))
+        elif self._loop is None and self._after is None and self._place == _Place(self._first_epoch):
+            self._first_epoch = max(self._first_epoch, sharding.announced_epoch(self._loader))
+            self._move_to(_Place(self._first_epoch))
+
+    def _takes(self) -> dict[str, int]:
+        """Return how many batches each replica takes at once.
+
+        These are the replicas that began the step, because not all survivors notice a failure at once.
+        """
+        own = self._manager.settings.group_world_size
+        return {member: self._ranks.get(member, own) for member in self._engine.step_members()}
+
+    def _epoch(self, place: _Place) -> IndexedEpoch | StreamedEpoch:
+        """Return the batches of an epoch, and run the samplers for it if they have not run yet."""
+        number, is_committed = place.epoch, place.epoch == self._place.epoch
+        first = self._place.first_needed if is_committed else 0
+        if number in self._open and self._open[number].seek(first):
+            return self._open[number]
+        for other in self._open.values():
+            other.close()
+        if self._received is not None and self._received[0] is not self._source:
+            self._source.load_state_dict(self._received[1])  # the peers use the loader that was built since
+        self._received = None
+        for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
+            self._source.skip_epoch()
+        self._next_unseen = number + 1
+        sharding.set_epoch(self._loader, number if self._framework_epoch is None else self._framework_epoch)
+        begun = self._begun if is_committed and self._place.within.position else {}
+        world_size = begun.get("world_size") or self._agreed_world_size or self._world_size()
+        self._open[number] = epoch = self._source.open(number, world_size)
+        if is_committed:
+            self._begun = {"world_size": world_size, "batch_size": batch_size_of(self._loader)}
+            self._begun["total"] = epoch.total
+            self._convert_position(begun)
+            first = self._place.first_needed
+        epoch.seek(first)
+        return epoch
+
+    def _convert_position(self, saved: dict[str, Any]) -> None:
+        """Adapt a position that was counted with another batch size, and refuse one in other data."""
+        old, new, within = saved.get("batch_size"), self._begun["batch_size"], self._place.within
+        if not self._source.is_shared:
+            return
+        if old and new and old != new:
+            world_size = self._begun["world_size"]
+            position = self._place.first_needed // world_size * old // new * world_size
+            logger.warning(
+                "the batch size of %r has changed from %d to %d in the middle of an epoch; up to one step's "
+                "samples may be repeated",
+                self._name,
+                old,
+                new,
+            )
+            self._place = _Place(self._place.epoch, StreamPosition(position))
+        elif within.position and saved.get("total") not in (None, self._begun["total"]):
+            raise JobMismatch(
+                f"the running epoch of {self._name!r} has {self._begun['total']} batches here, but "
+                f"{saved['total']} in the state received; give all replicas the same dataset and sampler"
+            )
+
+    def _draw(self, epoch: IndexedEpoch | StreamedEpoch, start: _Place, count: int, total: int | None) -> Any:
+        spans, within = start.within.take(count, total)
+        positions = [at for span in spans for at in range(*span)]
+        is_last = within.ended(total)
+        self._after = _Place(start.epoch + 1) if is_last else _Place(start.epoch, within)
+        share = 0
+        if self._source.is_shared:
+            owners = [member for member, number in self._takes().items() for _ in range(number)]
+            share = owners.index(self._manager.replica_id) + self._manager.settings.group_rank
+            self._assigned += zip(owners, positions, strict=False)
+            if is_last or self._ranks:
+                self._bind(weighted=len(positions) < count or bool(self._ranks))
+        self._stands_in = share >= len(positions)
+        self._engine.passes.begin_batch(is_last=True, stands_in=self._stands_in)
+        batch = epoch.get(positions[share % len(positions)], count)
+        left = within.left(total)
+        self._follow(None if left is None else -(-left // count))
+        return batch
+
+    def _bind(self, *, weighted: bool) -> None:
+        """Make sure that the step is repeated if a replica dies, because no later step could take its batch.
+
+        `weighted` means that the replicas have unequal numbers of batches.
+        """
+        manager = self._manager
+        try:
+            if weighted:
+                manager.set_weight(float(sum(owner == manager.replica_id for owner, _ in self._assigned)))
+            else:
+                self._engine.gather(0)
+            if manager.members() != self._engine.step_members():
+                raise FtkitError("a replica has died with a batch of the last step of an epoch")
+        except FtkitError as error:
+            manager.report_error(error, at_once=False)
+
+    # -- votes and quorums -----------------------------------------------------------------------------
+
+    def _add_position(self) -> None:
+        """Let the vote fail unless all replicas have drawn the same batches."""
+        if self._after is not None:
+            # The hash of a tuple of integers is the same in all processes.
+            self._engine.passes.add_position(hash(self._after) >> 8)
+
+    def _commit(self) -> None:
+        if self._after is None:
+            return
+        voters = self._manager.members()
+        lost: list[Span] = [(at, at + 1) for owner, at in self._assigned if owner not in voters]
+        self._num_failed = 0
+        self._move_to(_Place(self._after.epoch, self._after.within.without(lost)))
+
+    def _abort(self) -> None:
+        reached = self._after or self._place
+        self._reached = reached.within.position if reached.epoch == self._place.epoch else _FAR
+        self._num_failed += 1
+        self._after, self._assigned = None, []
+
+    def _move_to(self, place: _Place) -> None:
+        if place.epoch != self._place.epoch:
+            for number in [number for number in self._open if number < place.epoch]:
+                self._open.pop(number).close()
+            self._source.forget(place.epoch)
+            self._begun = {}
+        self._place, self._after, self._assigned = place, None, []
+
+    def _agree(self) -> None:
+        """Agree with the other members of a new quorum on what healing does not settle."""
+        highest, own = self._engine.highest, self._manager.settings.group_world_size
+        self._ranks = {}
+        if self._engine.cuts_differ():
+            me = self._manager.replica_id
+            ranks = {member: highest(own * (member == me)) or own for member in self._engine.step_members()}
+            self._ranks = ranks if len(set(ranks.values())) > 1 else {}
+        self._agreed_world_size = highest(self._world_size())
+        # A script that leaves its loop after some batches counts them from where this replica joined.
+        if (epoch := highest(self._place.epoch)) > self._place.epoch:
+            self._move_to(_Place(epoch))
+        if highest(int(self._num_failed >= _TRIES)):
+            self._skip_disputed()
+
+    def _skip_disputed(self) -> None:
+        """Skip the batches of a step in which the script keeps leaving out a batch on some replicas only."""
+        highest, place = self._engine.highest, self._place
+        has_failed = self._num_failed > 0
+        far, near = highest(self._reached * has_failed), _FAR - highest((_FAR - self._reached) * has_failed)
+        if place.within.position < near < far:
+            skipped = (*place.within.holes, (place.within.position, near))
+            logger.warning(
+                "%d batches of %r are skipped, because a replica has left out one of them %d times in a row",
+                num_positions(skipped),
+                self._name,
+                _TRIES,
+            )
+            self._num_failed = 0
+            self._move_to(_Place(place.epoch, place.within.skipping(skipped)))
+
+    # -- the replicated state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return which batch the running step begins with."""
-        return {"read": max(0, self._place - self._reads_ahead), "length": self._length}
+        """Return the committed epoch and position, and the random states that determine the order."""
+        return {
+            "epoch": self._place.epoch,
+            "batches": msgspec.to_builtins(self._place.within),
+            "first_epoch": self._first_epoch,
+            "framework_epoch": self._framework_epoch,
+            "loop": max(self._loop or 0, self._next_loop),
+            "begun": dict(self._begun),
+            "order": self._source.state_dict(),
+        }
 
     def load_state_dict(self, state: Any) -> None:
-        """Go on there."""
-        super().load_state_dict(state)
-        self._length = int(state["length"])
+        """Continue where a peer or a checkpoint is."""
+        if "batches" not in state:
+            self._move_to(self._released_place(state))
+        else:
+            self._move_to(_Place(state["epoch"], msgspec.convert(state["batches"], StreamPosition)))
+            self._first_epoch, self._framework_epoch = state["first_epoch"], state["framework_epoch"]
+            self._next_loop, self._begun = state["loop"], dict(state["begun"])
+            if not self._place.within.position and state["order"] != self._source.state_dict():
+                self._open.clear()
+            self._source.load_state_dict(state["order"])
+        self._loop, self._received = None, (self._source, self._source.state_dict())
+
+    def _released_place(self, state: Any) -> _Place:
+        """Convert the state of a release that counted samples, or the batches that it had read."""
+        if "position" in state:
+            if not isinstance(self._source, IndexedSource):
+                raise JobMismatch(
+                    f"the checkpoint counts samples of {self._name!r}, which has no indices here"
+                )
+            return _Place(self._source.resume_released(state, self._name))
+        read = int(state.get("read", 0))
+        if "length" in state and self._source.is_shared:  # each replica had read so many batches
+            read *= self._world_size()
+        return _Place(int(state.get("epoch", 0)), StreamPosition(read))
 
 
-class SharedBatches(_ReadBatches):
-    """What all replicas read alike, and each trains on others of them."""
+class _Iteration(Iterator[Any]):
+    """The result of `iter(batches)`; calling `iter()` on it again does not begin another iteration."""
 
-    def __len__(self) -> int:
-        """Return the steps of a pass with `min_replicas`, if the loader can say that."""
-        num_batches: int = len(self._batches)  # type: ignore[arg-type]
-        return -(-num_batches // self._manager.settings.min_replicas)
-
-    def __iter__(self) -> SharedBatches:
-        """Begin a pass anew, or go on in one that others have begun."""
-        if self._num_read >= self._place:
-            self._place = 0
-        self._begin_to_read()
-        return self
+    def __init__(self, batches: Batches) -> None:
+        self._batches = batches
 
     def __next__(self) -> Any:
-        """Begin the step, and return the next batch."""
-        self._manager.start_step()
-        self._follow(None)
-        behind, replicas = self._place - self._num_read, self._manager.num_participants()
-        if behind > 0:
-            self._num_read += sum(1 for _ in islice(self._iterator, behind))
-        found = self._read(replicas)
-        if behind > 0 and not found:  # that was the end of a pass
-            self._place = 0
-            found = iter(self)._read(replicas)
-        if not found:
-            raise StopIteration
-        return found[self._manager.participating_rank() % len(found)]
+        return next(self._batches)
 
 
-Batches: TypeAlias = DealtBatches | OwnBatches | SharedBatches
+DealtBatches = Batches
 
 
-def _has_length(batches: Iterable[Any]) -> bool:
-    try:
-        len(batches)  # type: ignore[arg-type]
-    except TypeError:
-        return False
-    return True
+def real_loader(batches: Batches) -> Any:
+    """Return the loader behind the proxy."""
+    return batches._loader
 
 
-def _iterates_like(found: object, kind: type) -> bool:
-    """Say whether this is of torch's kind, or accelerate's: a subclass may bring other samples."""
-    return type(found).__iter__ is kind.__iter__ or type(found).__module__.startswith("accelerate.")  # type: ignore[attr-defined]
-
-
-def deal(
-    manager: Manager,
-    loader: Any,
-    follow: Follow,
-    *,
-    epochs: int | None,
-    name: str,
-    seed: int | None = None,
-    gives_up: bool = False,
-    splits: bool = False,
-    reads_ahead: bool = False,
-) -> Batches:
-    """Deal the samples of a loader out over the replicas, if it leaves their order to us.
-
-    `splits`: the framework splits other data over its processes, too; else that is the script's affair.
-    `reads_ahead`: see `OwnBatches`.
-    """
-    if isinstance(loader, torch_data.DataLoader) and not isinstance(
-        loader.dataset, torch_data.IterableDataset
-    ):
-        batches = loader.batch_sampler  # accelerate gives one, and torch then shows a sampler of its own
-        sampler = getattr(batches, "sampler", None)
-        simple = type(sampler) is torch_data.SequentialSampler or (
-            isinstance(sampler, torch_data.RandomSampler)
-            and not sampler.replacement
-            and _iterates_like(sampler, torch_data.RandomSampler)
-        )
-        takes_all = simple and len(cast(Any, sampler)) == len(cast(Any, loader.dataset))
-        if (
-            takes_all
-            and type(batches) is torch_data.BatchSampler
-            and _iterates_like(loader, torch_data.DataLoader)
-        ):
-            return DealtBatches(
-                manager, loader, follow, epochs=epochs, name=name, seed=seed, gives_up=gives_up
-            )
-    logger.warning(
-        "%s has no indices, or its loader an order of its own: each replica reads all of it, and %s",
-        type(getattr(loader, "dataset", loader)).__name__,
-        "trains on its share of the batches; after a failure a few may be used twice, or left out"
-        if splits
-        else "all train on the same samples unless the script gives each of them others",
-    )
-    if splits:
-        return SharedBatches(manager, loader, follow, name=name, redraws=True)
-    return OwnBatches(manager, loader, follow, name=name, redraws=gives_up, reads_ahead=reads_ahead)
+def deal(manager: Manager, loader: Any, follow: Follow, **options: Any) -> Batches:
+    """Return this rank's batches of a loader; `Batches` describes the options."""
+    for name in ("epochs", "seed", "reads_ahead"):
+        options.pop(name, None)
+    return Batches(manager, loader, follow, **options)

@@ -21,7 +21,10 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.optimizer_state import ScheduleBefore
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, Overtaken
-from ftkit.frameworks.batches import DealtBatches, deal
+from ftkit.frameworks.batches import Batches, planned_world_size, real_loader
+from ftkit.frameworks.proxy import LoaderProxy, inner_loader
+from ftkit.frameworks.sharding import unsharded
+from ftkit.frameworks.streamed import iterate_whole
 from ftkit.manager import Manager, engine_of
 
 
@@ -35,17 +38,23 @@ def refuse_ranks(manager: Manager) -> None:
         )
 
 
+def planned_place(manager: Manager) -> tuple[int, int]:
+    """Return this process's rank and the world size with the planned number of replicas."""
+    world_size = planned_world_size(manager)
+    return place_of(manager)[0] % world_size, world_size
+
+
 def place_of(manager: Manager) -> tuple[int, int]:
     """Return this process's place among all of the job, and their number.
 
-    Before the job is joined nobody knows: it is what follows from `min_replicas` and the replica's name,
+    Before the job is joined nobody knows: it is what follows from `expected_replicas` and the replica's name,
     since places follow names, which usually count from 0.
     """
     if manager.quorum_id:
         replica, number = manager.participating_rank(), manager.num_participants()
     else:
         digits = re.search(r"[-_](\d+)$", manager.replica_id)
-        replica, number = int(digits[1]) if digits else 0, manager.settings.min_replicas
+        replica, number = int(digits[1]) if digits else 0, manager.settings.planned_replicas
     ranks = manager.settings.group_world_size
     return replica * ranks + manager.settings.group_rank, number * ranks
 
@@ -94,22 +103,21 @@ class Prepared:
         self.manager.on_commit(self._failed.clear)
 
     def _save_epoch(self) -> dict[str, Any]:
-        return {"epoch": self._epoch, "passes": [loader.pass_number for loader in self._loaders]}
+        return {"epoch": self._epoch}
 
     def _load_epoch(self, state: Any) -> None:
         self._epoch = int(state["epoch"])
-        for loader, number in zip(self._loaders, state["passes"], strict=True):
-            loader.pass_number = number
 
     # -- what the framework asks for -------------------------------------------------------------------
 
-    def model(self, module: nn.Module) -> None:
+    def model(self, module: nn.Module, **ddp_options: Any) -> Replica | None:
         """Average the module's gradients from now on, and heal it."""
         if module in self._replicas or not any(p.requires_grad for p in module.parameters()):
-            return
+            return self._replicas.get(module)
         name = f"model{len(self._replicas)}"
-        self._replicas[module] = replicate(self.manager, module)
+        self._replicas[module] = replicate(self.manager, module, **ddp_options)
         self.manager.register_state_dict_fn(name, cast(Any, module.load_state_dict), module.state_dict)
+        return self._replicas[module]
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
         """Return an optimizer that votes; it is healed."""
@@ -156,8 +164,7 @@ class Prepared:
             yield self._epoch
             self._epoch += 1
             for loader in self._loaders:
-                loader.begin_pass()
-                loader.has_ended = False
+                loader.begin_epoch()
             if self._epoch < number:  # others may have gone on while this replica stood still
                 self.manager.join()
         # The one that saves may have died since the last step: then another one does.
@@ -181,95 +188,70 @@ class Prepared:
         """Return how far the job and the data are."""
         data = [loader.batches.state_dict() for loader in self._loaders]
         # The data is at the next pass as soon as this one's last step is committed.
-        dealt = [loader for loader in self._loaders if isinstance(loader.batches, DealtBatches)]
-        epoch = self._epoch + any(loader.has_ended_pass for loader in dealt or self._loaders)
+        epoch = self._epoch + any(loader.has_ended_epoch for loader in self._loaders)
         return {"manager": self.manager.state_dict(), "epoch": epoch, "data": data}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Go on where the checkpoint was written; before the first step."""
         self.manager.load_state_dict(state["manager"])
-        self._epoch, self._places = int(state["epoch"]), state["data"]
+        self._epoch = int(state["epoch"])
+        self._places = [{"epoch": self._epoch, **place} for place in state["data"]]  # releases saved none
         for loader, place in zip(self._loaders, self._places, strict=False):
             loader.batches.load_state_dict(place)
 
 
-class PreparedLoader:
-    """Data in loops of one pass: dealt out in training, and all of it, on each replica, in `eval()`."""
+class PreparedLoader(LoaderProxy):
+    """A script's loader: a training loop yields this rank's batches, and an evaluation loop all of them."""
 
-    _splits = False
-    """See `deal`."""
+    _splits: Any = None
 
-    def __init__(self, prepared: Prepared, loader: Any, name: str) -> None:
-        self._prepared, self._loader = prepared, loader
-        self.dataset = getattr(loader, "dataset", None)
-        self._remaining: int | None = None
-        """How many batches follow the last one in its pass; None: nobody knows."""
-        self._broken_off = True
-        """Whether the last loop was left in the middle; what it has drawn then comes again."""
-        self.pass_number = -1
-        """Over the data, in which the script's loop is; -1: its first batch will tell."""
-        self.has_ended = False
-        """Whether data without indices has come to its end, and the script has yet to begin anew."""
-        self.batches = deal(
-            prepared.manager,
-            loader,
-            self._follow,
-            epochs=None,
-            name=name,
-            gives_up=True,
-            splits=self._splits,
+    def __init__(self, prepared: Prepared, loader: Any, name: str, splits: Any = None) -> None:
+        """Wrap a loader; `Batches` describes `splits`."""
+        self._prepared = prepared
+        self._batches = Batches(
+            prepared.manager, loader, lambda _: None, name=name, splits=splits or self._splits, restarts=True
         )
-        prepared.manager.on_abort(self.begin_pass)
-
-    def _follow(self, remaining: int | None) -> None:
-        self._remaining = remaining
-
-    def begin_pass(self) -> None:
-        """Forget how many batches follow."""
-        self._remaining = None
+        self._loader = real_loader(self._batches)
+        self._is_new_epoch = True
+        """Whether the script has begun an epoch in which it has not trained on this loader yet."""
 
     @property
-    def has_ended_pass(self) -> bool:
-        """Whether the last step of a pass was committed, and the script has yet to begin another epoch."""
-        if isinstance(self.batches, DealtBatches):
-            return self.is_at_end and not self.batches.drawn
-        return self.has_ended
+    def batches(self) -> Batches:
+        """The batches for training."""
+        return self._batches
+
+    def begin_epoch(self) -> None:
+        """Record that the script has begun another epoch."""
+        self._is_new_epoch = True
+
+    @property
+    def has_ended_epoch(self) -> bool:
+        """Whether the last batch of the script's current epoch has been committed."""
+        return not self._is_new_epoch and self._batches.has_committed_end
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the last batch of the loop's pass was handed out.
-
-        A step that fails may have begun with batches of the pass before, which then come again.
-        """
-        return self._remaining == 0 and self._pass_of_batch() >= self.pass_number
-
-    def _pass_of_batch(self) -> int:
-        return self.batches.pass_number if isinstance(self.batches, DealtBatches) else 0
+        """Whether the last batch of the running training loop has been drawn."""
+        return self._prepared.is_training() and self._batches.is_at_end
 
     def __len__(self) -> int:
-        """Return the batches of one loop."""
-        return len(self.batches if self._prepared.is_training() else self._loader)
+        """Return the number of batches of one loop."""
+        if self._prepared.is_training():
+            return len(self._batches)
+        with unsharded(inner_loader(self._loader)):
+            return len(inner_loader(self._loader))
 
     def __iter__(self) -> Iterator[Any]:
-        """Begin a step with each batch; one that fails comes again."""
+        """Begin a step with each batch; the batches of a failed step are drawn again."""
         if not self._prepared.is_training():
-            yield from self._loader
+            yield from iterate_whole(inner_loader(self._loader))
             return
-        self.has_ended = False
-        if self._broken_off:
-            iter(self.batches)
-        self._broken_off = True
-        try:
-            while self._broken_off:
-                self._prepared.begin_again()
-                try:
-                    batch = next(self.batches)
-                except StopIteration:  # what has no indices ends by itself, and begins anew
-                    self.has_ended = True
-                    return
-                if self.pass_number < 0:
-                    self.pass_number = self._pass_of_batch()
-                yield batch
-                self._broken_off = not self.is_at_end
-        finally:
-            self.pass_number = -1
+        self._is_new_epoch = False
+        batches = iter(self._batches)
+        while True:
+            self._prepared.begin_again()
+            try:
+                batch = next(batches)
+            except StopIteration:
+                return
+            yield batch

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from ftkit.frameworks.prepared import Prepared
 
@@ -22,7 +22,7 @@ def train(num_epochs: int, *, by_hand: bool = True, fails: tuple[int, ...] = (),
     schedule = torch.optim.lr_scheduler.StepLR(inner, 1, gamma=0.5)
     optimizer = prepared.optimizer(inner)
     prepared.schedule(schedule)
-    loader = prepared.loader(DataLoader(range(16), 2, shuffle=True))
+    loader = prepared.loader(DataLoader(range(16), 2, sampler=DistributedSampler(range(16), 1, 0)))
     if state is not None:
         prepared.load_state_dict(state)
     passes, rates, failed = [], [], set()
@@ -67,10 +67,8 @@ def test_it_goes_on_from_a_checkpoint() -> None:
     assert train(3, state=state)[0] == train(3)[0][1:]
 
 
-def test_a_script_that_accumulates_without_no_sync_gets_whole_passes() -> None:
-    """It is noticed in the first step, which is repeated; then a step may reach into the next pass."""
-    passes, *_ = train(3, by_hand=False)
-    assert all(12 <= len(found) <= 20 for found in passes)
+def test_a_script_that_accumulates_without_no_sync_makes_the_same_steps() -> None:
+    assert train(3, by_hand=False)[:2] == train(3)[:2]
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -94,3 +92,36 @@ def test_a_step_that_began_in_the_last_pass_may_fail(fails: bool) -> None:
                     optimizer.step()
                     optimizer.zero_grad()
     assert numbers == ([5, 8, 5, 5] if fails else [5] * 4), "three batches come again"
+
+
+class Rows(IterableDataset):
+    def __iter__(self):
+        return iter(torch.ones(6, 1))
+
+
+@pytest.mark.parametrize("data", [torch.ones(6, 1), Rows()], ids=["map", "stream"])
+def test_a_checkpoint_after_the_last_step_of_an_epoch_resumes_with_the_next_epoch(data):
+    prepared = Prepared(alone=True)
+    model = torch.nn.Linear(1, 1)
+    prepared.model(model)
+    optimizer = prepared.optimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+    loader = prepared.loader(DataLoader(data, batch_size=2))
+    saved = []
+    for epoch in prepared.epochs(2):
+        saved.append((epoch, prepared.state_dict()["epoch"]))
+        for x in loader:
+            optimizer.zero_grad()
+            model(x).sum().backward()
+            optimizer.step()
+            saved.append((epoch, prepared.state_dict()["epoch"]))
+        saved.append((epoch, prepared.state_dict()["epoch"]))
+    prepared.manager.shutdown()
+    assert saved == [(epoch, epoch + (i >= 3)) for epoch in range(2) for i in range(5)]
+
+
+def test_a_look_at_the_first_batch_loses_no_sample():
+    prepared = Prepared(alone=True)
+    loader = prepared.loader(DataLoader(range(6), 2))
+    with prepared.manager:
+        assert next(iter(loader)).tolist() == [0, 1]
+        assert [batch.tolist() for batch in loader] == [[0, 1], [2, 3], [4, 5]]

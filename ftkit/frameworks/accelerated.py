@@ -1,0 +1,181 @@
+"""Divide a loader among the planned ranks in the way that Accelerate divides it under DDP."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Any
+
+import torch
+from accelerate import DataLoaderConfiguration
+from accelerate.data_loader import (
+    BatchSamplerShard,
+    IterableDatasetShard,
+    SeedableRandomSampler,
+    get_sampler,
+    prepare_data_loader,
+)
+from accelerate.utils import concatenate, find_batch_size, slice_tensors
+from torch.utils.data import DataLoader
+
+from ftkit.errors import ConfigError
+from ftkit.frameworks import sharding
+from ftkit.frameworks.proxy import inner_loader, length_of
+from ftkit.frameworks.streamed import Split, iterate, iterate_whole
+
+
+def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | None]:
+    """Return Accelerate's loader for `world_size` ranks and, for a stream, the function that divides it."""
+    if not isinstance(config, DataLoaderConfiguration):
+        config = DataLoaderConfiguration()
+    if not isinstance(loader, DataLoader):
+        return loader, None  # Accelerate does not divide other iterables
+    inner = inner_loader(loader)
+    has_indices = sharding.has_indices(inner)
+    dispatches = not has_indices if config.dispatch_batches is None else config.dispatch_batches
+    is_indexed = has_indices and not dispatches and length_of(inner) is not None
+    size = inner.batch_size or getattr(inner.batch_sampler, "batch_size", None)
+    if config.split_batches and (size is None or size % world_size):
+        raise ConfigError(
+            f"split_batches=True needs a batch size that is a multiple of the {world_size} planned "
+            f"processes, not {size}"
+        )
+    if inner is loader:
+        loader = prepare_data_loader(
+            loader,
+            num_processes=world_size if is_indexed else 1,
+            process_index=0,
+            split_batches=config.split_batches,
+            dispatch_batches=False,
+            even_batches=config.even_batches,
+            use_seedable_sampler=config.use_seedable_sampler,
+            data_seed=config.data_seed,
+        )
+        inner = inner_loader(loader)
+    if is_indexed:
+        _shard_indices(inner, config, world_size)
+        return loader, None
+    return loader, (_Dispatch if dispatches or has_indices else _Shards)(loader, config.split_batches)
+
+
+def _shard_indices(loader: Any, config: Any, world_size: int) -> None:
+    """Add what Accelerate leaves out when it prepares a loader for a single process."""
+    if sharding.is_batch_shard(sharding.sharder_of(loader)):
+        return
+    sampler = get_sampler(loader)
+    is_unseeded = getattr(sampler, "generator", False) is None
+    if world_size > 1 and is_unseeded and not isinstance(sampler, SeedableRandomSampler):
+        seed = int(torch.empty((), dtype=torch.int64).random_().item())
+        sampler.generator = torch.Generator().manual_seed(seed)
+    name = sharding.index_attribute(loader)
+    vars(loader)[name] = BatchSamplerShard(
+        getattr(loader, name),
+        num_processes=world_size,
+        split_batches=config.split_batches,
+        even_batches=config.even_batches and world_size > 1,  # a single process does not pad its last batch
+    )
+
+
+class _Stream:
+    """A stream that Accelerate would divide among its processes."""
+
+    def __init__(self, loader: Any, splits_batches: bool) -> None:
+        self._prepared, self._loader = loader, inner_loader(loader)
+        self.splits_batches = splits_batches
+
+
+class _Dispatch(_Stream):
+    """The default for streams: the batches of a step are concatenated and cut into equal slices."""
+
+    def __call__(self, world_size: int) -> Iterator[Any]:
+        batches = iterate_whole(self._loader)
+        if world_size == 1:
+            yield from batches
+            return
+        per_step, head = 1 if self.splits_batches else world_size, None
+        while step := [*islice(batches, per_step)]:
+            if len(step) < per_step and self._loader.drop_last:
+                return
+            head = head or step
+            yield from _slices(step, head, world_size)
+
+
+def _slices(step: list[Any], head: list[Any], world_size: int) -> list[Any]:
+    """Cut the batches of a step into equal slices, padded with the first samples of the epoch."""
+    try:
+        sizes = [find_batch_size(batch) for batch in step]
+        if len(step) == world_size and len(set(sizes)) == 1:
+            return step
+        each = -(-sum(sizes) // world_size)
+        whole = concatenate(step + head if sum(sizes) % world_size else step)
+    except (RuntimeError, TypeError, ValueError):
+        return step  # Accelerate refuses batches that cannot be concatenated, but they can be assigned whole
+    return [slice_tensors(whole, slice(rank * each, (rank + 1) * each)) for rank in range(world_size)]
+
+
+class _Shards(_Stream):
+    """`dispatch_batches=False`: each rank takes its files of the dataset, or its samples of each step."""
+
+    def __init__(self, loader: Any, splits_batches: bool) -> None:
+        super().__init__(loader, splits_batches)
+        self._loaders: list[Any] = []
+        """They are kept across epochs for the sake of persistent workers."""
+        self._world_size = 0
+
+    def __call__(self, world_size: int) -> Iterator[Any]:
+        loader, datasets = self._loader, sys.modules.get("datasets")
+        dataset = loader.dataset
+        if world_size == 1:
+            return iterate(loader)
+        if (
+            datasets is not None
+            and isinstance(dataset, datasets.IterableDataset)
+            and not self.splits_batches
+            and dataset.n_shards >= world_size
+        ):
+            return self._by_files(world_size)
+        if world_size != self._world_size:
+            size = (loader.batch_size or 1) * (1 if self.splits_batches else world_size)
+            padded = IterableDatasetShard(dataset, batch_size=size, drop_last=loader.drop_last)
+            collate = _CollateRanks(loader.collate_fn, world_size, batched=loader.batch_size is not None)
+            sampler = torch.utils.data.BatchSampler(loader.sampler, size, drop_last=False)
+            self._loaders = [_like(loader, dataset=padded, batch_sampler=sampler, collate_fn=collate)]
+            self._world_size = world_size
+        self._loaders[0].dataset.epoch = self._prepared.iteration
+        return chain.from_iterable(iterate(self._loaders[0]))
+
+    def _by_files(self, world_size: int) -> Iterator[Any]:
+        dataset = self._loader.dataset
+        if world_size != self._world_size:
+            shards = [dataset.shard(num_shards=world_size, index=rank) for rank in range(world_size)]
+            self._loaders, self._world_size = [_like(self._loader, dataset=s) for s in shards], world_size
+        for loader in self._loaders:
+            loader.dataset.set_epoch(dataset.epoch)
+        running = [iterate(loader) for loader in self._loaders]
+        while running:
+            for iterator in [*running]:
+                found = [*islice(iterator, 1)]
+                if not found:
+                    running.remove(iterator)
+                yield from found
+
+
+def _like(loader: Any, **attributes: Any) -> Any:
+    """Return a copy of a loader with other attributes and workers of its own."""
+    other = copy.copy(loader)
+    vars(other).update(attributes, _iterator=None)
+    return other
+
+
+class _CollateRanks:
+    """Collate the samples of one step into one batch for each rank."""
+
+    def __init__(self, collate: Any, world_size: int, *, batched: bool) -> None:
+        self._collate, self._world_size, self._batched = collate, world_size, batched
+
+    def __call__(self, samples: list[Any]) -> list[Any]:
+        each = len(samples) // self._world_size
+        parts = [samples[at : at + each] for at in range(0, len(samples), each)]
+        return [self._collate(part if self._batched else part[0]) for part in parts]

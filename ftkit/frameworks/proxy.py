@@ -1,0 +1,68 @@
+"""Present an object of ftkit as the data loader that it wraps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+
+class LoaderProxy:
+    """Forward attributes, `isinstance` and `vars()` to the real loader."""
+
+    _loader: Any
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_loader" or name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self._loader, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Assign a public attribute of the real loader on that loader, such as `worker_init_fn`."""
+        is_own = name.startswith("_") or hasattr(type(self), name)
+        if is_own or not hasattr(self._loader, name):
+            object.__setattr__(self, name, value)
+        else:
+            setattr(inner_loader(self._loader) if name in _LOADING else self._loader, name, value)
+
+    @property  # type: ignore[misc]  # read-only on purpose
+    def __class__(self) -> type:
+        return self._loader.__class__  # type: ignore[no-any-return]
+
+    @property
+    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]  # Fabric copies it into its own wrapper
+        return dict(getattr(self._loader, "__dict__", {}))
+
+
+_LOADING = ("collate_fn", "generator", "num_workers", "pin_memory", "prefetch_factor", "worker_init_fn")
+"""Attributes that only take effect on the loader that loads the samples."""
+
+
+def inner_loader(loader: Any) -> Any:
+    """Return the loader that loads the samples: Accelerate's loaders wrap one of torch's."""
+    return getattr(loader, "base_dataloader", loader)
+
+
+@contextmanager
+def patched(target: object, **attributes: object) -> Iterator[None]:
+    """Replace instance attributes for the duration of the context.
+
+    This bypasses `__setattr__`, because torch's DataLoader refuses a new sampler after its construction.
+    """
+    fields = vars(target)
+    before = {name: fields[name] for name in attributes if name in fields}
+    fields.update(attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            del fields[name]
+        fields.update(before)
+
+
+def length_of(items: Any) -> int | None:
+    """Return `len(items)`, or None if the object has no length."""
+    try:
+        return len(items)
+    except (TypeError, NotImplementedError):
+        return None

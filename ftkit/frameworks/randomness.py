@@ -1,0 +1,95 @@
+"""Save and restore the random state from which a loader draws the order of its samples.
+
+A replica that joins must draw the same order as its peers. States are text, so that they fit into the JSON
+of a checkpoint and are received from a single peer.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+GLOBAL = ("torch", "python", "numpy")
+"""The names of the process-wide generators."""
+
+States = dict[str, Any]
+
+
+class Randomness:
+    """The global generators, and the generators and seeds that are attributes of some objects."""
+
+    def __init__(self, owners: Iterable[object]) -> None:
+        self._sources: dict[str, Any] = {"torch": torch.default_generator, "python": random}
+        if "numpy" in sys.modules:
+            self._sources["numpy"] = sys.modules["numpy"].random
+        self._seeds: dict[str, tuple[object, str]] = {}
+        for number, owner in enumerate(owners):
+            for name, value in getattr(owner, "__dict__", {}).items():
+                if isinstance(value, torch.Generator) and value is not torch.default_generator:
+                    self._sources[f"{number}.{name}"] = value
+                elif name in ("seed", "initial_seed") and isinstance(value, int):
+                    self._seeds[f"{number}.{name}"] = owner, name
+
+    def get(self) -> States:
+        """Return the current states by name."""
+        states: States = {name: getattr(*seed) for name, seed in self._seeds.items()}
+        for name, source in self._sources.items():
+            if name == "python":
+                states[name] = source.getstate()
+            elif name == "numpy":
+                kind, key, *rest = source.get_state()
+                states[name] = (kind, key.tolist(), *rest)
+            else:
+                states[name] = source.get_state()
+        return states
+
+    def set(self, states: Mapping[str, Any]) -> None:
+        """Restore the given states, and leave the others unchanged."""
+        for name, state in states.items():
+            if name in self._seeds:
+                setattr(*self._seeds[name], state)
+            elif name == "python":
+                random.setstate((state[0], tuple(state[1]), state[2]))
+            elif name in self._sources:
+                self._sources[name].set_state(state if isinstance(state, torch.Tensor) else tuple(state))
+
+    @contextmanager
+    def using(self, states: States) -> Iterator[None]:
+        """Draw from `states` inside the context and advance them, leaving the process's own unchanged."""
+        outside = self.get()
+        self.set(states)
+        try:
+            yield
+        finally:
+            inside = self.get()
+            states.update({name: inside[name] for name in states if name in inside})
+            self.set(outside)
+
+
+def changed(before: States, after: States) -> set[str]:
+    """Return the names of the global generators from which numbers were drawn between two snapshots."""
+
+    def differs(one: Any, other: Any) -> bool:
+        return not torch.equal(one, other) if isinstance(one, torch.Tensor) else bool(one != other)
+
+    return {name for name in GLOBAL if name in before and differs(before[name], after[name])}
+
+
+def encode(states: States) -> str:
+    """Return states as text."""
+    return json.dumps(states, default=lambda state: base64.b64encode(bytes(state.tolist())).decode())
+
+
+def decode(text: str) -> States:
+    """Return the states that `encode` has written."""
+    return {
+        name: torch.tensor([*base64.b64decode(state)], dtype=torch.uint8) if isinstance(state, str) else state
+        for name, state in json.loads(text).items()
+    }

@@ -1,0 +1,152 @@
+"""Ask a loader's own samplers which batches each rank would get under DDP.
+
+Lightning and Fabric shard with a `DistributedSampler`, and Accelerate with a `BatchSamplerShard`. ftkit runs
+that object for every rank, so the order, the padding and `drop_last` are the framework's.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+
+from ftkit.frameworks.proxy import inner_loader, patched
+
+
+def has_indices(loader: Any) -> bool:
+    """Return whether this is a torch DataLoader over a map-style dataset."""
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+
+
+def index_attribute(loader: Any) -> str:
+    """Return the name of the loader's attribute that yields the indices of each batch."""
+    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+
+
+def samplers_of(loader: Any) -> list[Any]:
+    """Return the samplers of a loader from the outermost to the innermost."""
+    found: list[Any] = []
+    sampler = getattr(loader, index_attribute(loader)) if isinstance(loader, DataLoader) else None
+    while sampler is not None and not any(sampler is known for known in found):
+        found.append(sampler)
+        inner = (getattr(sampler, name, None) for name in ("batch_sampler", "sampler"))
+        sampler = next((one for one in inner if one is not None), _wrapped_sampler(sampler))
+    return found
+
+
+def _wrapped_sampler(sampler: Any) -> Any:
+    """Return the user's sampler inside Lightning's `DistributedSamplerWrapper`, or None."""
+    is_wrapper = any(kind.__name__ == "DistributedSamplerWrapper" for kind in type(sampler).__mro__)
+    return getattr(getattr(sampler, "dataset", None), "_sampler", None) if is_wrapper else None
+
+
+def is_batch_shard(sampler: object) -> bool:
+    """Return whether this is Accelerate's `BatchSamplerShard`."""
+    module = sys.modules.get("accelerate.data_loader")
+    return module is not None and isinstance(sampler, module.BatchSamplerShard)
+
+
+def sharder_of(loader: Any) -> Any:
+    """Return the sampler that selects one rank's part of the data, or None."""
+    for sampler in samplers_of(loader) if has_indices(loader) else ():
+        if isinstance(sampler, DistributedSampler) or is_batch_shard(sampler):
+            return sampler
+    return None
+
+
+def world_size_of(sharder: Any) -> int:
+    """Return the number of ranks for which a sampler shards the data."""
+    return int(sharder.num_processes if is_batch_shard(sharder) else sharder.num_replicas)
+
+
+@contextmanager
+def as_rank(sharder: Any, rank: int, world_size: int) -> Iterator[None]:
+    """Make a sampler select the part of another rank for the duration of the context."""
+    if is_batch_shard(sharder):
+        attributes = {"process_index": rank, "num_processes": world_size}
+    else:
+        attributes = {"rank": rank, "num_replicas": world_size}
+        if world_size != sharder.num_replicas:
+            length = len(sharder.dataset)
+            each = length // world_size if sharder.drop_last else -(-length // world_size)
+            attributes |= {"num_samples": each, "total_size": each * world_size}
+    with patched(sharder, **attributes):
+        yield
+
+
+class _Recorded:
+    """One pass of a batch sampler, which can be read several times."""
+
+    def __init__(self, batch_sampler: Any) -> None:
+        self._batches = [*batch_sampler]
+        self.batch_size = getattr(batch_sampler, "batch_size", None)
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(copy.copy, self._batches)  # Accelerate pads batches in place
+
+
+def record_epoch(loader: Any, sharder: Any, world_size: int) -> Callable[[int], list[Any]]:
+    """Run the user's sampler once, and return a function that lists the index batches of a rank."""
+    index_sampler, target = getattr(loader, index_attribute(loader)), sharder
+    attributes: dict[str, object] = {}
+    if is_batch_shard(sharder):
+        attributes = {"batch_sampler": _Recorded(sharder.batch_sampler)}
+    elif (wrapped := _wrapped_sampler(sharder)) is not None:
+        target, attributes = sharder.dataset, {"_sampler": [*wrapped]}
+    fixed = {name: vars(sharder)[name] for name in ("epoch", "seed") if name in vars(sharder)}
+
+    def batches_of(rank: int) -> list[Any]:
+        with patched(target, **attributes), patched(sharder, **fixed), as_rank(sharder, rank, world_size):
+            return [*index_sampler]
+
+    return batches_of
+
+
+def is_regular(loader: Any, sharder: Any) -> bool:
+    """Return whether all ranks have equally many batches, and listing them has no side effect."""
+    outer = getattr(loader, index_attribute(loader))
+    if is_batch_shard(sharder):
+        return outer is sharder and (sharder.even_batches or sharder.drop_last)
+    is_known = type(sharder) is DistributedSampler or type(sharder).__name__ == "DistributedSamplerWrapper"
+    return is_known and (outer is sharder or (type(outer) is BatchSampler and outer.sampler is sharder))
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Announce the data epoch to the objects to which the loader's framework announces it."""
+    inner = inner_loader(loader)
+    samplers = samplers_of(inner)
+    if inner is not loader:  # Accelerate
+        loader.set_epoch(epoch)
+        targets = [sampler.batch_sampler for sampler in samplers if is_batch_shard(sampler)]
+    else:  # Lightning and Fabric
+        batch_sampler = getattr(loader, "batch_sampler", None)
+        found = (getattr(loader, "sampler", None), getattr(batch_sampler, "sampler", None))
+        targets = [*{id(sampler): sampler for sampler in found}.values()]
+    for target in targets:
+        if callable(getattr(target, "set_epoch", None)):
+            target.set_epoch(epoch)
+
+
+def announced_epoch(loader: Any) -> int:
+    """Return the data epoch that the script or its framework has last announced to a loader."""
+    inner = inner_loader(loader)
+    epoch = getattr(sharder_of(inner), "epoch", 0) if inner is loader else loader.iteration
+    return epoch if isinstance(epoch, int) else 0
+
+
+@contextmanager
+def unsharded(loader: Any) -> Iterator[None]:
+    """Make a loader cover the whole dataset for the duration of the context."""
+    with ExitStack() as stack:
+        if (sharder := sharder_of(loader)) is not None:
+            stack.enter_context(as_rank(sharder, 0, 1))
+            if is_batch_shard(sharder):
+                stack.enter_context(patched(sharder, even_batches=False, split_batches=False))
+        yield

@@ -1,0 +1,166 @@
+"""Read the epochs of a loader whose batches can only be read in order, such as that of an IterableDataset.
+
+Batches are kept from the committed position on, so that a failed step can be repeated. One batch is read
+ahead, so that the last batch of an epoch is known to be the last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from ftkit.data.prefetch import WorkerInit
+from ftkit.frameworks import sharding
+from ftkit.frameworks.proxy import inner_loader, patched
+from ftkit.frameworks.randomness import Randomness, States, decode, encode
+
+Split = Callable[[int], Iterator[Any]]
+"""Given a world size, yield the batches of all ranks of one epoch, step by step and rank by rank."""
+
+
+def iterate(loader: Any) -> Iterator[Any]:
+    """Return an iterator over a loader whose workers exit when this process is killed."""
+    if not isinstance(loader, DataLoader):
+        return iter(loader)
+    with patched(loader, worker_init_fn=WorkerInit(loader.worker_init_fn)):
+        return iter(loader)
+
+
+def iterate_whole(loader: Any) -> Iterator[Any]:
+    """Iterate over the batches of all ranks, as a single process would."""
+    if sharding.sharder_of(loader) is None:
+        yield from iterate(loader)
+        return
+    batches = None
+    while True:
+        with sharding.unsharded(loader):  # not across a `yield`, where the script may train on this loader
+            batches = iterate(loader) if batches is None else batches
+            found = [*islice(batches, 1)]
+        if not found:
+            return
+        yield found[0]
+
+
+class StreamedEpoch:
+    """One pass over a stream."""
+
+    def __init__(self, begin: Callable[[], Iterator[Any]], randomness: Randomness, states: States | None):
+        """Read the iterator that `begin` returns, drawing random numbers from `states` if they are given."""
+        self._randomness, self._states = randomness, states
+        self._begin = begin
+        self._iterator: Iterator[Any] | None = None
+        self._kept: dict[int, Any] = {}
+        self._first_kept = self._num_read = 0
+        self.total: int | None = None
+
+    def length(self, needed: int) -> int | None:
+        """Read `needed` batches, and return the number of all batches if the stream has ended."""
+        with nullcontext() if self._states is None else self._randomness.using(self._states):
+            while self.total is None and self._num_read < needed:
+                if self._iterator is None:
+                    self._iterator = self._begin()
+                try:
+                    batch = next(self._iterator)
+                except StopIteration:
+                    self.total, self._iterator = self._num_read, None
+                    break
+                if self._num_read >= self._first_kept:
+                    self._kept[self._num_read] = batch
+                self._num_read += 1
+        return self.total
+
+    def get(self, position: int, stride: int) -> Any:
+        """Return a batch that has been read."""
+        return self._kept[position]
+
+    def seek(self, position: int) -> bool:
+        """Drop the batches before a position; return False if the batch at that position is already gone."""
+        if position < self._first_kept:
+            return False
+        self._first_kept = position
+        self._kept = {at: batch for at, batch in self._kept.items() if at >= position}
+        return True
+
+    def close(self) -> None:
+        """Keep the iterator, because a failed step may need it; its workers stop with its last reference."""
+
+
+class StreamedSource:
+    """The epochs of a stream.
+
+    With `split`, all replicas read the same stream and divide its batches. The stream then draws its random
+    numbers from a private, replicated copy of the global generators, so that it shuffles in the same way on
+    all replicas. Without `split`, each replica trains on all batches of its own stream.
+    """
+
+    def __init__(self, loader: Any, split: Split | None = None, world_size: int = 1) -> None:
+        self._loader, self._split = inner_loader(loader), split
+        self.is_shared = split is not None
+        self.world_size = world_size
+        self._now: States | None = None
+        """The private random states; they are copied from the process when they are first needed."""
+        self._starts: dict[int, States] = {}
+
+    def num_steps(self, world_size: int) -> int:
+        """Return the number of batches of one rank, or raise TypeError if it is unknown."""
+        with sharding.unsharded(self._loader) if self.is_shared else nullcontext():
+            length = len(self._loader)
+        if self._split is None or getattr(self._split, "splits_batches", False):
+            return length
+        return length // world_size if self._loader.drop_last else -(-length // world_size)
+
+    def _owners(self) -> list[Any]:
+        return [self._loader, getattr(self._loader, "dataset", None), *sharding.samplers_of(self._loader)]
+
+    def _private(self) -> States:
+        if self._now is None:
+            self._now = Randomness(self._owners()).get()
+        return self._now
+
+    def open(self, epoch: int, world_size: int) -> StreamedEpoch:
+        """Begin an epoch, or repeat the one that the peers have begun."""
+        randomness, split = Randomness(self._owners()), self._split
+        if split is None:
+            return StreamedEpoch(lambda: iterate(self._loader), randomness, None)
+        if epoch not in self._starts:
+            self._starts[epoch] = self._private()
+            torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator
+        self._now = dict(self._starts[epoch])
+        return StreamedEpoch(lambda: split(world_size), randomness, self._now)
+
+    def skip_epoch(self) -> None:
+        """Begin and abandon an epoch that this replica has missed, for a stream that counts its passes."""
+        owners = self._owners()
+        if any(hasattr(owner, "set_epoch") for owner in owners):
+            return
+        randomness = Randomness(owners)
+        with randomness.using(randomness.get()) if self.is_shared else nullcontext():
+            if not isinstance(self._loader, Iterator):
+                next(iterate(self._loader), None)
+
+    def close(self) -> None:
+        """Do nothing, because the epochs own the iterators."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a peer needs to read the same order in the open epochs and in later ones."""
+        if not self.is_shared:
+            return {}
+        starts = {str(number): encode(start) for number, start in self._starts.items()}
+        return {"starts": starts, "now": encode(self._private())}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Adopt the random states of a peer or of a checkpoint."""
+        if self.is_shared and "starts" in state:
+            starts = {int(number): decode(start) for number, start in state["starts"].items()}
+            if self.state_dict()["starts"] != state["starts"] or not starts:  # else an open epoch advances it
+                self._now = decode(state["now"])
+            self._starts = starts
+
+    def forget(self, before: int) -> None:
+        """Drop what is known about the epochs before this one."""
+        self._starts = {number: start for number, start in self._starts.items() if number >= before}
