@@ -88,11 +88,6 @@ class Job:
             self.require(time.monotonic() < deadline, f"the job hangs before {what}")
             time.sleep(0.02)
 
-    def results(self, processes: list[Process], what: str) -> list[dict]:
-        self.wait(lambda: all(p.child.poll() is not None for p in processes), what, processes)
-        self.require(all(p.read(".json") for p in processes), "a process exited in the middle of its script")
-        return [json.loads(p.read(".json")) for p in processes]
-
 
 def run_oracle(situation: Situation, folder: Path) -> list[dict]:
     """Return the result of each rank under plain torch."""
@@ -110,7 +105,8 @@ def run_oracle(situation: Situation, folder: Path) -> list[dict]:
             env |= {"TORCHELASTIC_RUN_ID": "oracle", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
             env = {name: str(value) for name, value in env.items() if size > 1}
             job.start(env, ftkit=False, size=size, index=rank, kill=None)
-        return job.results(job.processes, "the end of the oracle")
+        job.wait(lambda: all(p.read(".json") for p in job.processes), "the end of the oracle", job.processes)
+        return [json.loads(p.read(".json")) for p in job.processes]
 
 
 def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) -> list[dict]:
@@ -141,7 +137,10 @@ def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) ->
             job.wait(lambda: True, f"the kill {kill}", [] if was_killed else [victim])
             job.require(was_killed and victim.steps()[-1] == kill["step"], f"the kill {kill} did not happen")
             replicas[kill["victim"]] = start(kill["victim"], None)
-        results = job.results(replicas, f"the end (kill: {kill})")
+        job.wait(
+            lambda: all(p.child.poll() is not None for p in replicas), f"the end (kill: {kill})", replicas
+        )
+        job.require(all(p.read(".json") for p in replicas), "a replica exited in the middle of its script")
         if kill:
             # A replica that is killed after a vote may take that step with it, so the job can be one behind.
             steps = replicas[kill["victim"]].steps()
@@ -149,7 +148,7 @@ def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) ->
         warned = "".join(p.read(".warnings") + p.read(".log") for p in job.processes)
         for pattern in (situation.warns, killed and situation.warns_after_kill):
             job.require(not pattern or re.search(pattern, warned), f"no warning matches {pattern!r}")
-        return results
+        return [json.loads(p.read(".json")) for p in replicas]
 
 
 def _require_refusal(job: Job, feature: str) -> None:

@@ -9,6 +9,7 @@ import logging
 import os
 import signal
 import sys
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,9 +64,13 @@ def main(order: dict) -> None:
     function = getattr(importlib.import_module(order["module"]), order["function"])
     torch.set_default_dtype(torch.float64)
     torch.manual_seed(0)
-    Path(f"{run.name}.json").write_text(json.dumps(flatten(function(run, **order["arguments"]))))
-    if not run.ftkit and dist.is_initialized():
-        dist.barrier()
+    result = Path(f"{run.name}.partial")
+    result.write_text(json.dumps(flatten(function(run, **order["arguments"]))))
+    result.rename(f"{run.name}.json")
+    if not run.ftkit:
+        time.sleep(
+            300
+        )  # The other rank may still need this one. The test kills both when it has the results.
     # Unloading the frameworks would take longer than the training did.
     atexit._run_exitfuncs()
     os._exit(0)

@@ -12,7 +12,9 @@ def cases():
     for one in SITUATIONS:
         if not one.refused:
             yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=pytest.mark.slow)
-        yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=pytest.mark.slow)
+        # A run with a kill begins as a run without a fault, so `make check` leaves most of those out.
+        mark = pytest.mark.slow if one.refused or one.starts_late else pytest.mark.extended
+        yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=mark)
 
 
 @pytest.fixture(scope="module")

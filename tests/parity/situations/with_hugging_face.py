@@ -280,7 +280,8 @@ def accelerate_fit(run, loader, *, net=None, clip=None, handlers=(), **options):
                 schedule.step()
                 optimizer.zero_grad()
             run.reached("after_step", step)
-    accelerator.end_training()
+    if run.ftkit:  # The oracle keeps its process group, since destroying one of gloo sometimes hangs.
+        accelerator.end_training()
     return tensors_of(net) | {"learning_rate": schedule.get_last_lr()}
 
 

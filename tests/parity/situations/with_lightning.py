@@ -58,8 +58,13 @@ class Progress(L.Callback):
             self.run.reached("after_step", self.step)
 
 
-def in_order(run, rows=ROWS, **options):
+def loader_of(run, rows=ROWS, **options):
     return DataLoader(rows, BATCH // run.size, **options)
+
+
+def unshuffled(run):
+    """Give each step the samples that it has in one process. Lightning's sampler for DDP shuffles."""
+    return loader_of(run, sampler=DistributedSampler(ROWS, run.size, run.index, shuffle=False))
 
 
 def fit(run, module, data=None, validation=None, *, callbacks=(), ddp=None, resume=None, **options):
@@ -76,47 +81,51 @@ def fit(run, module, data=None, validation=None, *, callbacks=(), ddp=None, resu
     trainer = L.Trainer(
         accelerator="cpu", callbacks=[Progress(run), *callbacks], **where, **quiet | defaults | options
     )
-    data = in_order(run) if data is None else None if data is False else data
+    data = loader_of(run) if data is None else None if data is False else data
     trainer.fit(module, data, validation, ckpt_path=resume)
     return tensors_of(module) | {"steps": trainer.global_step, "epochs": trainer.current_epoch}
 
 
 @situation(kind="loaders")
 def shuffled_epochs_hold_each_sample_once(run):
-    return fit(run, Counting(), in_order(run, shuffle=True))
+    return fit(run, Counting(), loader_of(run, shuffle=True))
 
 
 @situation(kind="loaders")
 def drop_last_with_a_remainder(run):
-    return fit(run, Module(), in_order(run, range(36), drop_last=True))
+    return fit(run, Module(), loader_of(run, range(36), drop_last=True))
 
 
 @situation(kind="loaders")
 def short_last_batch(run):
-    return fit(run, Module(), in_order(run, range(28)))
+    return fit(run, Module(), loader_of(run, range(28)))
 
 
 @situation(kind="loaders")
 def own_distributed_sampler_gets_the_epoch(run):
     sampler = DistributedSampler(ROWS, num_replicas=2, rank=run.index, seed=5)
-    return fit(run, Module(), in_order(run, sampler=sampler), use_distributed_sampler=False)
+    return fit(run, Module(), loader_of(run, sampler=sampler), use_distributed_sampler=False)
 
 
 @situation(kind="loaders")
 def seeded_weighted_sampler(run):
     sampler = WeightedRandomSampler(torch.arange(1.0, 33), 32, generator=seeded())
-    return fit(run, Counting(), in_order(run, sampler=sampler))
+    return fit(run, Counting(), loader_of(run, sampler=sampler))
 
 
 @situation(kind="loaders")
-def batch_sampler_around_a_sequential_sampler(run):
-    batches = BatchSampler(torch.utils.data.SequentialSampler(range(30)), 3, drop_last=False)
+def batch_sampler_of_the_script(run):
+    class SortedBatches(BatchSampler):
+        def __iter__(self):
+            return iter(sorted(super().__iter__(), key=sum))
+
+    batches = SortedBatches(torch.utils.data.SequentialSampler(range(30)), 3, drop_last=False)
     return fit(run, Module(), DataLoader(range(30), batch_sampler=batches), max_epochs=2)
 
 
 @situation(kind="loaders")
 def stream_that_the_script_has_split(run):
-    return fit(run, Module(), in_order(run, Stream(ROWS[run.index :: 2])))
+    return fit(run, Module(), loader_of(run, Stream(ROWS[run.index :: 2])))
 
 
 class Curriculum(torch.utils.data.Dataset):
@@ -146,31 +155,31 @@ class Advance(L.Callback):
 @situation(kind="loaders")
 def workers_see_a_dataset_that_changes_between_epochs(run):
     data = Curriculum()
-    return fit(run, Module(), in_order(run, data, num_workers=1), callbacks=[Advance(data)])
+    return fit(run, Module(), loader_of(run, data, num_workers=1), callbacks=[Advance(data)])
 
 
 @situation(kind="loaders")
 def loader_reloaded_in_every_epoch(run):
     class Growing(Module):
         def train_dataloader(self):
-            return in_order(run, range(24 + 8 * self.current_epoch))
+            return loader_of(run, range(24 + 8 * self.current_epoch))
 
     return fit(run, Growing(), False, reload_dataloaders_every_n_epochs=1)
 
 
 @situation(kind="loaders")
 def limited_batches_restart_in_each_epoch(run):
-    return fit(run, Module(), in_order(run, range(64)), limit_train_batches=3)
+    return fit(run, Module(), loader_of(run, range(64)), limit_train_batches=3)
 
 
 @situation(kind="options", step=4)
 def accumulation_with_a_remainder_and_clipping(run):
-    return fit(run, Module(), in_order(run, range(40)), accumulate_grad_batches=2, gradient_clip_val=0.1)
+    return fit(run, Module(), loader_of(run, range(40)), accumulate_grad_batches=2, gradient_clip_val=0.1)
 
 
 @situation(kind="options", oracle_size=1)
 def sync_batchnorm_flag(run):
-    return fit(run, Module(mlp(nn.BatchNorm1d(6))), sync_batchnorm=run.size > 1)
+    return fit(run, Module(mlp(nn.BatchNorm1d(6))), unshuffled(run), sync_batchnorm=run.size > 1)
 
 
 @situation(kind="options")
@@ -189,7 +198,12 @@ def plateau_schedule_and_early_stopping(run):
 
     stop = callbacks.EarlyStopping("error", min_delta=10, patience=3)
     return fit(
-        run, Module(optimizers=optimizers), None, in_order(run, range(64, 80)), callbacks=[stop], max_epochs=6
+        run,
+        Module(optimizers=optimizers),
+        None,
+        loader_of(run, range(64, 80)),
+        callbacks=[stop],
+        max_epochs=6,
     )
 
 
@@ -210,7 +224,7 @@ def backbone_finetuning(run):
     """DDP never averages parameters that were frozen at the start, so one process is the oracle."""
     module = Module(optimizers=lambda m: sgd(p for p in m.parameters() if p.requires_grad))
     module.backbone = module.net[0]
-    return fit(run, module, callbacks=[callbacks.BackboneFinetuning(1)])
+    return fit(run, module, unshuffled(run), callbacks=[callbacks.BackboneFinetuning(1)])
 
 
 @situation(kind="healing", step=4, moment="before_forward")
@@ -283,9 +297,9 @@ def fabric_fit(run, loader, clip=None):
 
 @situation(kind="options")
 def fabric_with_clipping_and_a_schedule(run):
-    return fabric_fit(run, in_order(run), clip=0.1)
+    return fabric_fit(run, loader_of(run), clip=0.1)
 
 
 @situation(kind="loaders")
 def fabric_tells_a_sampler_the_epoch(run):
-    return fabric_fit(run, in_order(run, sampler=EpochSampler(32)))
+    return fabric_fit(run, loader_of(run, sampler=EpochSampler(32)))
