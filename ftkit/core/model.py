@@ -13,8 +13,12 @@ import msgspec
 
 T = TypeVar("T")
 
-SCHEMA = 1
-"""Version of the key layout; members with different schemas refuse to share a job."""
+SCHEMA = 2
+"""The version of the protocol between replicas. Replicas with different versions refuse to share a job.
+
+Raise it when replicas of two releases would misunderstand each other. Keys of every earlier version must
+remain readable.
+"""
 
 
 class Version(NamedTuple):
@@ -207,7 +211,8 @@ class Control(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """`config`: what all members of a job must share."""
 
-    schema: int = SCHEMA
+    schema: int = 1
+    """The `SCHEMA` of the first member. The releases with version 1 did not store it."""
     min_replicas: int = 1
     max_replicas: int = 0
     group_world_size: int = 1

@@ -12,13 +12,12 @@ import itertools
 import secrets
 from typing import NamedTuple
 
-from ftkit.core.model import JobConfig, Policy, Record
+from ftkit.core.model import SCHEMA, JobConfig, Policy, Record
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode, encode
 
 _AGREED = (
-    "schema",
     "min_replicas",
     "max_replicas",
     "group_world_size",
@@ -49,6 +48,7 @@ def own_config(
 ) -> JobConfig:
     """Return what this group would write if it were the first; `group_world_size` 0: others may differ."""
     return JobConfig(
+        schema=SCHEMA,
         min_replicas=policy.min_replicas,
         max_replicas=policy.max_replicas,
         group_world_size=group_world_size,
@@ -68,6 +68,8 @@ def _digest(token: str) -> str:
 
 def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
     """Name the first setting in which a group differs from its job, or None."""
+    if ours.schema != theirs.schema:
+        return f"its release of ftkit speaks protocol version {ours.schema}, and the job's {theirs.schema}"
     for name in _AGREED:
         mine, jobs = getattr(ours, name), getattr(theirs, name)
         if mine != jobs:
@@ -150,10 +152,14 @@ class Admission:
                     self._config = theirs
                     return Admitted(kv.mod_revision, self._token or theirs.token)
                 if differs is not None and self._others():
-                    raise JobMismatch(
-                        f"{self._replica_id} cannot join: {differs}. All members must agree (the first one "
-                        f"wrote {self._keys.config}); correct it here, or choose another job name"
+                    advice = (
+                        f"All members must agree (the first one wrote {self._keys.config}); correct it here, "
+                        "or choose another job name"
+                        if theirs.schema == self._config.schema
+                        else "Install the job's release on this host. To upgrade the job instead, let it "
+                        "write a checkpoint, stop all replicas, and start them all with the new release"
                     )
+                    raise JobMismatch(f"{self._replica_id} cannot join: {differs}. {advice}")
             written = self._etcd.txn(
                 [Unchanged(self._keys.config, 0 if kv is None else kv.mod_revision)],
                 [Put(self._keys.config, encode(self._config))],

@@ -1,0 +1,88 @@
+"""Replicas of the last release and of this checkout meet in one job and one etcd."""
+
+import contextlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).resolve().parents[2]
+RELEASE = "e9cf8c2"
+
+TRAINER = """
+import json, os, time, ftkit
+with ftkit.Manager() as manager:
+    if os.path.exists("checkpoint.json"):
+        manager.load_state_dict(json.load(open("checkpoint.json")))
+    while True:
+        manager.start_step()
+        assert manager.should_commit()
+        manager.finish_step()
+        with open("checkpoint.tmp", "w") as file:
+            json.dump(manager.state_dict(), file)
+        os.replace("checkpoint.tmp", "checkpoint.json")
+        print(manager.current_step(), ftkit.__file__, flush=True)
+        time.sleep(0.05)
+"""
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    folder = tmp_path_factory.mktemp(RELEASE)
+    archive = subprocess.run(["git", "archive", RELEASE, "ftkit", "transport"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip(f"this checkout does not have the history with {RELEASE}")
+    subprocess.run(["tar", "x"], cwd=folder, input=archive.stdout, check=True)
+    return folder
+
+
+@pytest.fixture
+def start(tmp_path, etcd_url, job):
+    with contextlib.ExitStack() as stack:
+
+        def start(name, code):
+            env = {
+                "FTKIT_ETCD": etcd_url,
+                "FTKIT_JOB": job,
+                "FTKIT_REPLICA_ID": name,
+                "FTKIT_LEASE_TTL": "20",
+            }
+            process = subprocess.Popen(
+                [sys.executable, "-c", TRAINER],
+                cwd=tmp_path,
+                env={**os.environ, **env, "PYTHONPATH": str(code)},
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def test_two_releases_refuse_to_mix_and_the_job_continues_after_a_full_restart(release, start):
+    old = start("a", release)
+    assert str(release) in old.stdout.readline()
+    _, error = (newcomer := start("b", ROOT)).communicate()
+    assert newcomer.returncode == 2
+    assert "protocol version" in error
+    assert "stop all replicas" in error
+
+    old.terminate()
+    steps, _ = old.communicate()
+    assert old.returncode == 0, "the refused replica has not disturbed the job"
+
+    new = start("b", ROOT)
+    step, path = new.stdout.readline().split(maxsplit=1)
+    assert str(ROOT) in path
+    assert int(step) == int(steps.splitlines()[-1].split()[0]) + 1
+    _, error = (newcomer := start("a", release)).communicate()
+    assert newcomer.returncode == 2
+    assert "schema is 1 here and 2 in the job" in error
+    assert new.poll() is None
