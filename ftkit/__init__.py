@@ -8,6 +8,8 @@ import gc
 import importlib
 from typing import TYPE_CHECKING
 
+from ftkit.compat.modules import install as _install_old_modules
+
 if TYPE_CHECKING:
     from ftkit.algorithms.amp import GradScaler
     from ftkit.algorithms.clip import clip_grad_norm_
@@ -63,6 +65,8 @@ __all__ = [
     "fully_shard",
     "replicate",
 ]
+
+_install_old_modules()
 
 
 def __getattr__(name: str) -> object:

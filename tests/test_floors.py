@@ -15,6 +15,8 @@ ROOT = Path(__file__).resolve().parent.parent
 
 FLOORS = {
     "ftkit.errors": 0,
+    "ftkit.compat.lab": 8,
+    "ftkit.compat": 0,
     "ftkit.core": 0,
     "ftkit.config": 1,
     "transport": 2,
@@ -22,7 +24,6 @@ FLOORS = {
     "ftkit.etcd": 3,
     "ftkit.keeper": 3,
     "ftkit.runtime": 4,
-    "ftkit.compat": 4,
     "ftkit.manager": 5,
     "ftkit.algorithms": 6,
     "ftkit.data": 6,
@@ -41,6 +42,7 @@ FLOORS = {
 
 NEIGHBOURS = {
     ("ftkit.core", "ftkit.errors"),
+    ("ftkit.compat.lab", "ftkit.lab"),
     ("ftkit.keeper", "ftkit.etcd"),
     ("ftkit.data", "ftkit.algorithms"),
     ("ftkit.local", "ftkit.algorithms"),
@@ -163,7 +165,8 @@ def test_the_core_needs_nothing_but_msgspec():
 
 
 def test_settings_need_nothing_but_the_core():
-    paths = sorted((ROOT / "ftkit").glob("config*.py"))
+    paths = sources("ftkit/config")
+    assert paths
     wrong = [f for p in paths for f in imports_of(p) if top(f.module) not in STDLIB | {"msgspec", "ftkit"}]
     assert not wrong, listed(wrong)
 

@@ -17,6 +17,7 @@ from types import TracebackType
 import torch
 
 from transport.api import Progress
+from transport.compat import DeprecatedHTTPNames
 from transport.errors import TransportAborted, TransportError
 from transport.joiner.context import Settings
 from transport.joiner.fetch import Fetch
@@ -36,7 +37,7 @@ from transport.threadpool import ThreadPool
 _WILDCARDS = ("", "0.0.0.0", "::")
 
 
-class HTTPTransport:
+class HTTPTransport(DeprecatedHTTPNames):
     """Serve and fetch states over HTTP/1.1; see `api.Transport` for the methods.
 
     Args:

@@ -34,6 +34,7 @@ from torch.distributed import ProcessGroup, Work
 
 from transport import wire
 from transport.api import Progress
+from transport.compat import WrappingTransport, deprecated
 from transport.http import HTTPTransport
 from transport.joiner.ask import SMALL_BODY, ask, checked_body
 from transport.joiner.context import FetchContext, Over, Settings
@@ -163,13 +164,21 @@ class Group:
             raise Lost(f"a message over the process group failed: {error}") from error
 
 
-class DistributedTransport(HTTPTransport):
+class DistributedTransport(WrappingTransport, HTTPTransport):
     """An `HTTPTransport` that receives whole states over a process group, if the source is in it, too."""
 
     _group: Group | None = None
 
-    def configure(self, group: Group | None) -> None:
-        """Use this group from now on; with None, bytes go over HTTP alone."""
+    def configure(
+        self, group: Group | ProcessGroup | None, name: str = "", *, abort: Callable[[], None] | None = None
+    ) -> None:
+        """Use this group from now on; with None, all bytes are sent over HTTP.
+
+        Passing a torch process group with `name` and `abort` is deprecated in favor of `Group.of`.
+        """
+        if not isinstance(group, Group | None):
+            deprecated("configure(process_group, name)", "pass transport.pg.Group.of(process_group, name)")
+            group = Group.of(group, name, abort=abort, timeout_s=self._timeout_s)
         self._group, self.sender = group, self._send
 
     def _settings(self, progress: Callable[[Progress], None] | None) -> Settings:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
+import functools
+import pkgutil
+from collections.abc import Callable
 from typing import Any
+
+from ftkit.compat import deprecated
 
 
 class _Forward:
@@ -16,13 +20,14 @@ class _Forward:
         self._name, self._target = name, self._target or name
 
     def __get__(self, manager: Any, owner: type | None = None) -> Any:
-        if manager is None:  # `Manager.name(manager, ...)`, as a subclass may call it
-            return lambda manager, *args, **kwargs: self.__get__(manager)(*args, **kwargs)
-        warnings.warn(
-            f"Manager.{self._name} is internal to ftkit and deprecated as public API",
-            DeprecationWarning,
-            stacklevel=2,
-        )
+        if manager is None:  # a subclass may call `Manager.name(self, ...)`
+
+            def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+                return forward(self)(*args, **kwargs)
+
+            forward, engine = self.__get__, pkgutil.resolve_name("ftkit.runtime.engine:Engine")
+            return functools.wraps(getattr(engine, self._target, call))(call)
+        deprecated(f"Manager.{self._name}", "it is internal to ftkit")
         return getattr(manager._engine, self._target)
 
 
@@ -50,3 +55,11 @@ class DeprecatedManagerNames:
     share = _Forward()
     step_members = _Forward()
     train_locally = _Forward()
+
+    def register_update(self, fn: Callable[[], bool | None]) -> None:
+        """Do nothing, because a replica that misses a commit now always heals instead of calling `fn`."""
+        deprecated("Manager.register_update", "remove the call; a replica that misses a commit heals")
+
+    def drop_gradients(self) -> None:
+        """Do nothing, because the gradients of a failed vote are never applied later."""
+        deprecated("Manager.drop_gradients", "remove the call; gradients of a failed vote are never used")

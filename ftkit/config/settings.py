@@ -15,6 +15,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from ftkit.compat.settings import DeprecatedSettingsNames
 from ftkit.config import values
 from ftkit.config.checks import clashes
 from ftkit.config.run import run_of
@@ -63,7 +64,7 @@ def _setting(
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
-class Settings:
+class Settings(DeprecatedSettingsNames):
     """All settings of one process, settled and checked; made by `Settings.resolve`. Times are in seconds."""
 
     etcd: tuple[str, ...] = _setting(

@@ -50,6 +50,9 @@ class Server(http.server.ThreadingHTTPServer):
 
     def __init__(self, host: str, port: int, feed: Feed, names: Iterable[str] = ()) -> None:
         self.feed = feed
+        self.closed = threading.Event()
+        self.streams = threading.Semaphore(MAX_THREADS // 2)
+        """Limits the event streams, so that they leave threads for other requests."""
         self.guard = Guard((*names, *(() if is_address(host) else (host,))))
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -71,6 +74,7 @@ class Server(http.server.ThreadingHTTPServer):
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.closed.set()
         self.shutdown()
         self.server_close()
 
@@ -108,8 +112,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self._send((files("ftkit.dashboard") / "page" / name).read_bytes(), f"{kind}; charset=utf-8")
         elif path == "/state.json":
             self._send_state()
+        elif path == "/events":
+            self._send_events()
         else:
-            self.send_error(HTTPStatus.NOT_FOUND, "there is / and /state.json")
+            self.send_error(HTTPStatus.NOT_FOUND, "the routes are /, /state.json and /events")
 
     do_HEAD = do_GET  # noqa: N815
 
@@ -121,13 +127,34 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    def _send_state(self) -> None:
+    def _state(self) -> bytes | None:
         snapshot = self.server.feed.snapshot()
-        if snapshot is None:
+        return None if snapshot is None else msgspec.json.encode({"at": time.time(), "board": snapshot})
+
+    def _send_state(self) -> None:
+        state = self._state()
+        if state is None:
             self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, "the job has not been read from etcd yet")
         else:
-            state = {"at": time.time(), "board": snapshot}
-            self._send(msgspec.json.encode(state), "application/json")
+            self._send(state, "application/json")
+
+    def _send_events(self) -> None:
+        """Send the state once a second as server-sent events, until the client or the server closes."""
+        if not self.server.streams.acquire(blocking=False):
+            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, "too many event streams are open")
+            return
+        try:
+            self.send_response(HTTPStatus.OK)
+            self.send_header("Content-Type", "text/event-stream; charset=utf-8")
+            self.send_header("X-Accel-Buffering", "no")  # a reverse proxy would otherwise buffer the stream
+            self.end_headers()
+            while self.command != "HEAD":
+                state = self._state()
+                self.wfile.write(b"event: alive\ndata:\n\n" if state is None else b"data: %s\n\n" % state)
+                if self.server.closed.wait(1.0):
+                    break
+        finally:
+            self.server.streams.release()
 
     def end_headers(self) -> None:
         """Add to every answer what keeps browsers from doing anything else with it."""

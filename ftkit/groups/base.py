@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import AllgatherOptions
 from torch.distributed import ReduceOp, Work
 
+from ftkit.compat.groups import DeprecatedGroupNames
 from ftkit.errors import Aborted, ConfigError, GroupError
 from ftkit.groups import sockets
 from ftkit.groups.rendezvous import Attempt
@@ -52,7 +53,7 @@ class _Absent(NamedTuple):
         return self.kind(self.why)
 
 
-class ProcessGroup(ABC):
+class ProcessGroup(DeprecatedGroupNames, ABC):
     """A process group whose members change; `timeout_s` is how long one collective may take.
 
     `timeout` is a synonym, a `timedelta` or seconds, as torch and torchft call it.

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 import torch
 
+from transport.compat import DeprecatedEncodedNames, deprecated
 from transport.errors import MalformedState
 from transport.state.destination import Destination
 from transport.state.dtypes import CODES, ITEMSIZES
@@ -41,7 +42,7 @@ MANIFEST_KEY: Final = "ftkit.manifest"
 """The entry of the file's `__metadata__` from which the exact state is rebuilt."""
 
 
-class Encoded:
+class Encoded(DeprecatedEncodedNames):
     """An encoded state. Its memory is that of the live tensors: valid while nobody changes them."""
 
     def __init__(self, manifest: Manifest, memories: list[torch.Tensor]) -> None:
@@ -60,11 +61,13 @@ class Encoded:
         """Return the head of the safetensors file: length, JSON and padding."""
         return file_header(self.manifest)
 
-    def views(self, start: int, end: int) -> Iterator[memoryview]:
+    def views(self, start: int, end: int, reader: object = None) -> Iterator[memoryview]:
         """Yield the memory of bytes `start` to `end` of the data section, in order.
 
         Memory of a device is read in pieces, each of which is valid until this thread asks for another.
         """
+        if reader is not None:
+            deprecated("the reader of Encoded.views", "each thread has its own staging buffers")
         for number, low, high in find(self.manifest.blocks, start, end):
             memory = self._memories[number]
             if isinstance(memory, memoryview):

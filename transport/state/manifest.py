@@ -70,6 +70,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = FORMAT
     version: str = ""
+    shard: str = "state"
+    """Unused; it remains for programs that read the manifests of the first release."""
     size: int
     """Bytes in the data section."""
     chunk: int

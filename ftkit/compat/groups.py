@@ -1,0 +1,40 @@
+"""Provide the deprecated attributes of ftkit's process groups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import HashStore
+
+from ftkit.compat import deprecated
+
+
+class DeprecatedGroupNames:
+    """The deprecated attributes of `ProcessGroupGloo` and `ProcessGroupNCCL`."""
+
+    def alltoall(self: Any, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -> dist.Work:
+        """Send `inputs[r]` to each rank r, and receive `outputs[r]` from it."""
+        deprecated("ProcessGroup.alltoall", "use alltoall_single")
+        arguments = list(outputs), list(inputs), dist.AllToAllOptions()
+        work: dist.Work = self._launch(lambda backend: backend.alltoall(*arguments))
+        return work
+
+    @property
+    def raw(self: Any) -> dist.ProcessGroup | None:
+        """The current group as a torch process group, or None if it is aborted or not configured.
+
+        `abort` also fails operations that were started on it, but does not wait for them.
+        """
+        deprecated("ProcessGroup.raw", "call the collectives of ftkit's process group")
+        if not self.configured:
+            return None
+        session, kinds = self.session(), dist.ProcessGroup.BackendType
+        kind, devices = (kinds.GLOO, ("cpu", "cuda")) if self.takes_host_tensors else (kinds.NCCL, ("cuda",))
+        group = dist.ProcessGroup(HashStore(), session.rank, session.size)
+        group._set_default_backend(kind)
+        for device in devices:
+            group._register_backend(torch.device(device), kind, session.backend)
+        return group

@@ -1,0 +1,91 @@
+"""Provide the test tools whose arguments have changed, as the first release offered them."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+
+import msgspec
+
+from ftkit.etcd import embedded
+from ftkit.lab.faults import orders, proxy
+
+
+class Order(msgspec.Struct, frozen=True, kw_only=True):
+    """A fault to inject in the next phase of that name."""
+
+    number: int
+    act: str
+    phase: str
+    after_s: float = 0.0
+    """The delay of a kill after the phase has begun, in seconds."""
+    lasting: float = 0.0
+    bit: int = 0
+    """The bit of a float32 that is flipped."""
+
+    def __post_init__(self) -> None:
+        """Refuse an unknown act or phase."""
+        self._current()
+
+    def _current(self) -> orders.Order:
+        is_timed = self.act == "kill" and self.after_s > 0 and orders.PHASES.get(self.phase)
+        # The injector multiplies `chance` by the usual length of the phase, or by the 22 bits that it flips.
+        chance = self.after_s / orders.PHASES[self.phase] if is_timed else (self.bit + 0.5) / 22
+        return orders.Order(
+            act=self.act,
+            phase=self.phase,
+            chance=chance if is_timed or self.act != "kill" else 0.0,
+            lasting=self.lasting,
+        )
+
+
+class Orders(orders.Orders):
+    """The folder through which a test passes orders to its trainers."""
+
+    def give(self, replica: str, order: Order | orders.Order) -> None:
+        """Leave an order for a replica group, replacing one that still waits."""
+        fields = msgspec.structs.asdict(order._current() if isinstance(order, Order) else order)
+        new = self._path(replica, "new")
+        new.write_bytes(msgspec.json.encode(msgspec.structs.asdict(order) | fields))
+        new.replace(self._path(replica))
+
+    def read(self, replica: str) -> Order | None:
+        """Return the order that waits for a replica group."""
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            return msgspec.json.decode(self._path(replica).read_bytes(), type=Order)
+        return None
+
+    def take(self, replica: str) -> bool:  # type: ignore[override]
+        """Withdraw the order that waits for a replica group, and return whether there was one."""
+        try:
+            self._path(replica).unlink()
+        except FileNotFoundError:
+            return False
+        return True
+
+
+class Proxy(proxy.Proxy):
+    """A proxy for one target, which may be given by keyword."""
+
+    def __init__(self, target: str, *, seed: int = 0, host: str = "127.0.0.1") -> None:
+        super().__init__(target, seed=seed, host=host)
+
+
+@dataclasses.dataclass(kw_only=True)
+class EtcdServer(embedded.EtcdServer):
+    """An etcd process that takes its certificates as an argument."""
+
+    tls: tuple[str, str, str] | None = None
+    """The paths of the server's certificate, its key, and the CA of its clients (empty for any client)."""
+
+    def start(self, *, wait: bool = True, timeout_s: float = 30.0) -> None:
+        """Start the server, and wait until it answers."""
+        if self.tls is not None:
+            cert, key, client_ca = self.tls
+            clients = (f"--trusted-ca-file={client_ca}", "--client-cert-auth") if client_ca else ()
+            self.extra = tuple(
+                dict.fromkeys((*self.extra, f"--cert-file={cert}", f"--key-file={key}", *clients))
+            )
+        super().start(wait=False)
+        if wait:
+            self.wait_ready(timeout_s)

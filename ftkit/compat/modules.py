@@ -1,0 +1,77 @@
+"""Import modules that have moved under the paths that they had in earlier releases.
+
+An import hook stands in for one forwarding file per module. It also serves `python -m` and `pytest_plugins`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import CodeType, ModuleType
+from typing import Any
+
+from ftkit.compat import deprecated
+
+MOVED = {
+    "ftkit.algorithms.batches": "ftkit.frameworks.batches",
+    "ftkit.algorithms.data": "ftkit.data.loader",
+    "ftkit.algorithms.diloco": "ftkit.local.diloco",
+    "ftkit.algorithms.local_sgd": "ftkit.local.local_sgd",
+    "ftkit.algorithms.prepared": "ftkit.frameworks.prepared",
+    "ftkit.algorithms.rounds": "ftkit.local.rounds",
+    "ftkit.algorithms.stream": "ftkit.data.stream",
+    "ftkit.chaos": "ftkit.lab",
+    "ftkit.chaos.faults": "ftkit.lab.faults.plan",
+    "ftkit.chaos.fixtures": "ftkit.lab.fixtures",
+    "ftkit.chaos.inside": "ftkit.lab.faults.inside",
+    "ftkit.chaos.netns": "ftkit.lab.faults.netns",
+    "ftkit.chaos.orders": "ftkit.lab.faults.orders",
+    "ftkit.chaos.proxy": "ftkit.lab.faults.proxy",
+    "ftkit.keeper.embedded": "ftkit.etcd.embedded",
+}
+"""The current path of each module that has moved."""
+
+_ADAPTED = {
+    "ftkit.chaos.orders": ("Order", "Orders"),
+    "ftkit.chaos.proxy": ("Proxy",),
+    "ftkit.keeper.embedded": ("EtcdServer",),
+}
+"""Classes whose arguments have changed. The old module gets their versions from `ftkit.compat.lab`."""
+
+
+def forward(old: str, namespace: dict[str, Any]) -> None:
+    """Fill the namespace of an old module from the current one, or run the current one as a script."""
+    deprecated(f"the module {old}", f"use {MOVED[old]}", stacklevel=4)
+    if namespace["__name__"] == "__main__":
+        importlib.import_module("runpy").run_module(MOVED[old], run_name="__main__", alter_sys=True)
+        return
+    current = vars(importlib.import_module(MOVED[old]))
+    for name, value in current.items():
+        if not (name.startswith("__") or isinstance(value, ModuleType)) or name == "__all__":
+            namespace[name] = value
+    for name in _ADAPTED.get(old, ()):
+        namespace[name] = getattr(importlib.import_module("ftkit.compat.lab"), name)
+
+
+class _Importer:
+    """The finder and loader of the modules in `MOVED`."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        loader: Any = self
+        return ModuleSpec(name, loader, is_package=name == "ftkit.chaos") if name in MOVED else None
+
+    def get_code(self, name: str) -> CodeType:
+        source = f"__import__('sys').modules[{__name__!r}].forward({name!r}, globals())"
+        return compile(source, name, "exec")
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        forward(module.__name__, vars(module))
+
+
+def install() -> None:
+    """Make the old paths importable."""
+    sys.meta_path.append(_Importer())

@@ -1,0 +1,70 @@
+"""Keep names from earlier releases of the transport working. Each of them issues a `DeprecationWarning`."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import xxhash
+
+
+def deprecated(what: str, advice: str) -> None:
+    """Warn the caller of a deprecated function."""
+    warnings.warn(f"{what} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
+
+
+class DeprecatedEncodedNames:
+    """The deprecated attributes of `Encoded`."""
+
+    @property
+    def file_etag(self: Any) -> str:
+        """A digest of the file's header and the state's version."""
+        deprecated("Encoded.file_etag", "use manifest.etag and manifest.version")
+        version: bytes = self.manifest.version.encode("utf-8", "surrogatepass")
+        return str(xxhash.xxh3_128_hexdigest(self.header + version))
+
+
+class DeprecatedHTTPNames:
+    """The deprecated attributes of `HTTPTransport`."""
+
+    def warm_up(self) -> None:
+        """Do nothing; the call only made the first fetch a few milliseconds faster."""
+        deprecated("HTTPTransport.warm_up", "remove the call")
+
+    def fetch_with(
+        self: Any, ahead: None, sources: Sequence[str], version: str, into: object, **options: Any
+    ) -> object:
+        """Fetch a state, as `fetch` does."""
+        deprecated("HTTPTransport.fetch_with", "use fetch")
+        if ahead is not None:
+            raise TypeError("ahead must be None; use DistributedTransport to receive over a process group")
+        return self.fetch(sources, version, into, **options)
+
+
+class WrappingTransport:
+    """The deprecated form `DistributedTransport(HTTPTransport(...), timeout_s=...)`."""
+
+    def __init__(self, http: object = None, *, timeout_s: float = 30.0, **options: Any) -> None:
+        """Take the keyword arguments of `HTTPTransport`; `http` and `timeout_s` are deprecated."""
+        if timeout_s <= 0:
+            raise ValueError("timeout_s must be positive")
+        if http is None:
+            if timeout_s != 30.0:
+                raise TypeError("give timeout_s to transport.pg.Group")
+            super().__init__(**options)
+        elif options:
+            raise TypeError(f"give {', '.join(options)} to the HTTPTransport that is wrapped")
+        else:
+            deprecated("DistributedTransport(HTTPTransport(...))", "pass the arguments directly")
+            self.__dict__ = http.__dict__  # both objects serve one publication, and close together
+        self._timeout_s = timeout_s
+
+    def send(self: Any, publication: object, query: Mapping[str, str]) -> str:
+        """Begin to send a publication to the group member that a request names; return our rank as JSON."""
+        deprecated("DistributedTransport.send", "the server calls it by itself")
+        rank = self._send(publication, query.get("group", ""), int(query["to"]), int(query["tag"]))
+        if rank is None:
+            raise ValueError("this source cannot send to that member of that process group")
+        return json.dumps({"rank": rank})
