@@ -3,7 +3,7 @@
 import pytest
 
 from tests.parity import harness
-from tests.parity.catalog import KINDS, situations
+from tests.parity.catalog import KINDS, Situation, situations
 
 SITUATIONS = situations()
 
@@ -34,3 +34,18 @@ def test_ftkit_trains_what_torch_trains(situation, killed, oracles, etcd_url, tm
 
 def test_the_situations_cover_every_kind():
     assert {one.kind for one in SITUATIONS} == set(KINDS)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"weight": {"type": "float64[1]", "values": [1.000001]}},
+        {"weight": {"type": "float64[1]", "values": [float("nan")]}},
+        {"weight": {"type": "float32[1]", "values": [1.0]}},
+        {},
+    ],
+)
+def test_the_comparison_notices_a_wrong_result_on_the_second_replica(wrong):
+    right = {"weight": {"type": "float64[1]", "values": [1.0]}}
+    with pytest.raises(AssertionError, match=r"replica 1 differs .*weight"):
+        harness.compare(Situation("module", "name", "tensors"), [right, wrong], [right, right])

@@ -12,8 +12,8 @@ from tests.parity import harness
 from tests.parity.catalog import MOMENTS, Situation
 
 SEEDS = range(*map(int, os.environ.get("PARITY_SEEDS", "0:8").split(":")))
-STATELESS = ["checkpoint", "complex", "dropout", "experts", "frozen", "spectral_norm", "tied", "transposed"]
-WITH_LOCAL_BUFFERS = ["batch_norm", "codebook", "growing_buffer"]
+LAYERS = ["checkpoint", "complex", "dropout", "experts", "frozen", "spectral_norm", "tied", "transposed"]
+LAYERS += ["batch_norm", "codebook", "growing_buffer"]
 HABITS = [
     "accumulation",
     "bucket_views",
@@ -30,10 +30,12 @@ def draw(seed):
     """Return a random situation. Any eight consecutive seeds kill each replica at each moment."""
     chance = random.Random(seed)
     moment, victim = MOMENTS[seed % 4], seed // 4 % 2
-    layers = chance.sample(STATELESS + WITH_LOCAL_BUFFERS, 4)
+    layers = chance.sample(LAYERS, 4)
     habits = {name for name in HABITS if chance.random() < 0.5}
     if moment == "between_optimizers":
         habits = (habits | {"two_optimizers"}) - {"one_wrapper"}
+    if "complex" in layers:
+        habits.discard("scaler")  # torch cannot unscale complex gradients.
     arguments = {"layers": layers, "habits": sorted(habits), "seed": seed}
     step = chance.randint(2, 6)
     return Situation(

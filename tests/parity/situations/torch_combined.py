@@ -25,7 +25,7 @@ LAYERS = {
     ),
     "codebook": codebook,
     "complex": lambda: Formula(
-        lambda m, x: (torch.fft.fft(x) @ m.weight.mH).real / 6,
+        lambda m, x: (torch.fft.fft(x) @ m.weight).real / 6,
         weight=nn.Parameter(torch.randn(6, 6, dtype=torch.complex128)),
     ),
     "dropout": lambda: nn.Dropout(0.2),
