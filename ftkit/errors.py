@@ -1,6 +1,6 @@
-"""Every error that ftkit raises, in one tree.
+"""Define the exceptions that ftkit raises.
 
-A message says what happened, to whom, and what to do about it.
+Each message says what happened, to which replica, and what to do about it.
 """
 
 
@@ -13,7 +13,7 @@ class ConfigError(FtkitError, ValueError):
 
 
 class EtcdError(FtkitError):
-    """etcd could not be used; see the subclasses for what can be done."""
+    """A request to etcd failed; the subclasses name the cause."""
 
 
 class EtcdUnavailable(EtcdError):
@@ -37,20 +37,20 @@ class JobMismatch(FtkitError):
 
 
 class Overtaken(FtkitError):
-    """The others have ended this training, and are in a later one of the same script.
+    """The peers have finished this training run and are in a later run of the same script.
 
-    `with Manager(...)` ends its block for it, and the script goes on to the next one. So do the adapters of
-    frameworks.
+    `with Manager(...)` suppresses this error and skips the rest of its block, so the script continues with
+    its next run. The framework adapters do the same.
     """
 
     def __init__(self, message: str, user_data: dict[str, str] | None = None) -> None:
-        """`user_data`: what one of the others has given to its `Manager`."""
+        """Keep the `user_data` that one of the peers passed to its `Manager`."""
         super().__init__(message)
         self.user_data = user_data or {}
 
 
 class KeeperError(FtkitError):
-    """The keeper (the side process that talks to etcd) ended or could not be started."""
+    """The keeper (the sidecar process that talks to etcd) exited or could not be started."""
 
 
 class GroupError(FtkitError):
@@ -70,13 +70,13 @@ class QuorumTimeout(FtkitError):
 
 
 class Left(SystemExit):
-    """This replica group has left the job in order (drain, SIGTERM); training here is over.
+    """This replica group has left the job gracefully, after a drain request or SIGTERM.
 
-    A SystemExit with code 0, so that a script that does not catch it ends well.
+    This is a SystemExit with code 0, so a script that does not catch it exits successfully.
     """
 
     def __init__(self, why: str) -> None:
-        """Say why; the exit code is 0."""
+        """Keep the reason for leaving."""
         super().__init__(0)
         self.why = why
 
@@ -85,13 +85,13 @@ class Left(SystemExit):
 
 
 class AlreadyFinished(SystemExit):
-    """The others have finished training meanwhile, so nothing is left to do; a SystemExit with code 0."""
+    """The peers have already finished training, so this replica exits (a SystemExit with code 0)."""
 
 
 class GroupOver(SystemExit):
-    """This replica group is over for all of its ranks: one of them has ended, or it was evicted.
+    """All ranks of this replica group must exit, because one rank has exited or the group was evicted.
 
-    A SystemExit that tells why, with code 1: no script could go on, and there is no line of it to blame.
+    This is a SystemExit with code 1 and a message, because a traceback would not point to the cause.
     """
 
 
@@ -100,7 +100,7 @@ class StepFailed(FtkitError):
 
 
 class StateDiffers(FtkitError):
-    """This member's state has differed from the others' twice in a row, although it healed in between."""
+    """This replica's state has diverged from its peers' twice in a row, although it healed in between."""
 
     def __init__(self, replica_id: str, tensors: str = "") -> None:
         """Name the tensors that differ, if they are known, and the likely causes."""
@@ -117,9 +117,9 @@ class StateDiffers(FtkitError):
 
 
 FINAL_ERRORS = (ConfigError, EtcdAuthError, JobMismatch, NameInUse, Overtaken, StateDiffers)
-"""The next start would end the same way."""
+"""The errors that a restart would not fix."""
 
 LEFT_EXIT = 75
-"""The one that docs/preemptible.md recommends to a script that was asked to leave: EX_TEMPFAIL."""
+"""The exit code (EX_TEMPFAIL) recommended for a script that was asked to leave the job."""
 FINAL_EXIT = 2
-"""The exit code of a process that such an error ends. Launchers should not start it again."""
+"""The exit code after one of the `FINAL_ERRORS`. Launchers should not restart the process."""

@@ -1,1 +1,1 @@
-"""How etcd is reached, watched and written, and an etcd of our own for one machine. Imports no torch."""
+"""Read, write and watch etcd, and run a local etcd server. This package does not import torch."""

@@ -1,7 +1,7 @@
-"""Send requests to etcd: choose the server, retry with backoff, authenticate, translate gRPC's errors.
+"""Send requests to etcd: choose the server, retry with backoff, authenticate, and translate gRPC errors.
 
-Wraps the client of the package `etcd3`, and does not know what the requests are about. Only this module,
-`client.py` and `watch.py` see etcd3 or grpc.
+This module wraps the client of the `etcd3` package and does not interpret the requests. Only this module,
+`client.py` and `watch.py` use etcd3 or grpc.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ import grpc as grpc  # noqa: E402 - only after etcd3, whose import may have to b
 logger = logging.getLogger(__name__)
 
 _OPTIONS: list[tuple[str, int]] = [
-    ("grpc.min_reconnect_backoff_ms", 500),  # also the time that a silent server has to say hello
+    ("grpc.min_reconnect_backoff_ms", 500),  # this is also the time limit of the handshake
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 1000),
-    ("grpc.keepalive_time_ms", 6000),  # etcd scolds clients that ping more often than every 5 s
+    ("grpc.keepalive_time_ms", 6000),  # etcd rejects pings that are less than 5 s apart
     ("grpc.keepalive_timeout_ms", 2000),
-    ("grpc.http2.ping_timeout_ms", 2000),  # newer releases wait for this one, a minute by default
+    ("grpc.http2.ping_timeout_ms", 2000),  # newer gRPC releases use this limit, 60 s by default
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_receive_message_length", -1),  # the listing of a large job exceeds the default of 4 MB
     ("grpc.max_send_message_length", -1),
@@ -43,31 +43,31 @@ _OPTIONS: list[tuple[str, int]] = [
 ]
 
 _ATTEMPT_S = 1.5
-"""With several servers, how long one may take to answer before the next one is tried."""
+"""The seconds to wait for one of several servers before the next server is tried."""
 
 _NONE_AT_ALL = (
-    "name yours in FTKIT_ETCD, or let `ftkit launch` start one, which tells its address; "
-    "with FTKIT_ALONE=1 a script needs none"
+    "set FTKIT_ETCD to your etcd, or let `ftkit launch` start one and print its address; "
+    "with FTKIT_ALONE=1 a script runs without etcd"
 )
-"""What to do where none has ever answered at etcd's usual place: probably nobody has said where it is."""
+"""Advice for the case that the default etcd address has never answered, so that etcd is probably not set."""
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "user name is empty")
-"""What etcd says when the token has run out, or when authentication was switched on meanwhile."""
+"""The errors that etcd returns when a token has expired or authentication has been enabled since."""
 
 _NO_AUTH = "none"
-"""Stands for a token where etcd has authentication switched off."""
+"""The placeholder for the token when etcd has authentication disabled."""
 
 
 class LeaseLost(EtcdError):
-    """The lease of a request has run out or was revoked."""
+    """The lease of a request has expired or was revoked."""
 
 
 class Compacted(EtcdError):
-    """The revision asked for is no longer, or not yet, in etcd's history."""
+    """The requested revision has been compacted, or does not exist yet."""
 
 
 class _StaleToken(EtcdAuthError):
-    """The token has run out; another one may be had."""
+    """The authentication token has expired, and a new token can be requested."""
 
 
 class Unsent(EtcdUnavailable):
@@ -75,12 +75,12 @@ class Unsent(EtcdUnavailable):
 
 
 def translate(error: grpc.RpcError, where: str) -> EtcdError:
-    """Return our error for one of gRPC; the message says what to do about it."""
+    """Convert a gRPC error to an ftkit error whose message says what to do."""
     code = error.code()
     text = (error.details() or "").removeprefix("etcdserver: ")
     if any(phrase in text for phrase in _STALE_TOKEN):
         if "user name is empty" in text:
-            return _StaleToken(f"etcd at {where} wants to know who asks: set FTKIT_ETCD_USER=user:password")
+            return _StaleToken(f"etcd at {where} requires authentication: set FTKIT_ETCD_USER=user:password")
         return _StaleToken(f"etcd at {where} refused the token ({text}); check user and password")
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "space exceeded" in text:
         return EtcdNoSpace(
@@ -113,20 +113,20 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
 
 
 class Channel:
-    """A gRPC channel to one server, replaced by one to another when that does not answer. Thread-safe."""
+    """A thread-safe gRPC channel to one etcd server, which switches to the next server after a failure."""
 
     def __init__(self, settings: EtcdSettings) -> None:
         self.settings = settings
         self.where = ", ".join(settings.endpoints)
         self.heard = 0.0
-        """Monotonic time of the last answer of any server; 0: never."""
+        """The monotonic time of the last response from any server, or 0 if there has been none."""
         self._lock = threading.Lock()
         self._client: Any = None
         self._token = ""
         self._turn = 0
-        """Counts the servers that were left for the next one."""
+        """The number of times that the channel has switched to the next server."""
         self._timeouts = 0
-        """How many requests in a row were not answered in time."""
+        """The number of consecutive requests that timed out."""
         self._closed = False
 
     def close(self) -> None:
@@ -149,11 +149,11 @@ class Channel:
     ) -> Any:
         """Send one request and return the response.
 
-        `method` picks the stub's method from the client. After an error the request is sent again if it is
-        `idempotent`, or if no server can have carried it out.
+        `method` selects the stub method from the client. A failed request is retried if it is `idempotent`,
+        or if it did not reach any server.
         """
         deadline = time.monotonic() + (self.settings.timeout_s if timeout_s is None else timeout_s)
-        try:  # without tenacity, which takes 0.3 ms: a death is told in 10
+        try:  # The first attempt skips tenacity, whose 0.3 ms matter when a death is reported within 10 ms.
             return self._send(method, request, deadline, idempotent)
         except EtcdUnavailable as error:
             if self._closed or not (idempotent or isinstance(error, Unsent)):
@@ -177,7 +177,7 @@ class Channel:
 
         try:
             response = once()
-        except _StaleToken:  # nothing was carried out, so that even a transaction may be sent again
+        except _StaleToken:  # etcd has not executed the request, so even a transaction can be sent again.
             if not self.settings.user:
                 raise
             response = once()
@@ -189,7 +189,7 @@ class Channel:
             return call()
         except grpc.RpcError as raw:
             raise self.failed(client, raw) from None
-        except ValueError:  # grpc's way to say that another thread has closed this channel meanwhile
+        except ValueError:  # gRPC raises this when another thread has closed the channel
             raise Unsent(f"the connection to etcd at {self.where} was replaced") from None
 
     def answered(self) -> None:
@@ -198,19 +198,19 @@ class Channel:
         self._timeouts = 0
 
     def failed(self, client: Any, raw: grpc.RpcError) -> EtcdError:
-        """Translate an error; let the next request go to another server when this one does not answer."""
+        """Translate an error, and switch to the next server if this server does not respond."""
         error = translate(raw, self.where)
         if isinstance(error, Unsent) and self.where == USUAL_PLACE and not self.heard:
             error = Unsent(f"{error}; {_NONE_AT_ALL}")
         self._timeouts += raw.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         patience = 3 if len(self.settings.endpoints) == 1 else 1  # a single server may just be slow
-        # UNAVAILABLE says one that has lost its leader, too. Behind a single address there may be others, and
-        # only a new channel reads certificates that have been renewed.
+        # A server that has lost its leader also returns UNAVAILABLE. Reconnect even if there is only one
+        # address: it may lead to several servers, and only a new channel reads renewed certificates.
         if self._timeouts >= patience or raw.code() is grpc.StatusCode.UNAVAILABLE:
             self.replace(client)
         elif isinstance(error, _StaleToken):
             self._token = ""
-        # Do not call `answered` (I3): a server that is cut off from the cluster refuses a token, too.
+        # Do not call `answered` (I3): a server that is partitioned from its cluster also rejects tokens.
         return error
 
     # -- the channel -------------------------------------------------------------------------------
@@ -226,24 +226,24 @@ class Channel:
             client, token = self._client, self._token
         if self.settings.user and not token:
             token = self._authenticate(client)
-        # With `hasleader`, a server that is cut off from its cluster ends our watches, which else stay
-        # silent.
+        # With `hasleader`, a server that is partitioned from its cluster cancels our watches. They would
+        # otherwise stay open and report nothing.
         metadata: tuple[tuple[str, str], ...] = (("hasleader", "true"),)
         return client, (metadata if token in ("", _NO_AUTH) else (*metadata, ("token", token)))
 
     def replace(self, client: Any) -> None:
-        """Close this client's channel, if it is the present one; the next call goes to the next server."""
+        """Close this client's channel if it is the current one; the next call uses the next server."""
         with self._lock:
             if self._client is not client:
                 return
             self._client = None
             self._turn += 1
             self._timeouts = 0
-        logger.info("etcd: connecting anew to %s", self.where)
+        logger.info("etcd: reconnecting to %s", self.where)
         client.close()
 
     def _connect(self) -> Any:
-        """Build the etcd3 client for the endpoint whose turn it is."""
+        """Build the etcd3 client for the current endpoint."""
         endpoint = self.settings.endpoints[self._turn % len(self.settings.endpoints)]
         host, _, port = endpoint.partition("://")[2].rpartition(":")
         paths: dict[str, str] = {}
@@ -254,7 +254,8 @@ class Channel:
         try:
             return etcd3.Etcd3Client(host=host, port=int(port), grpc_options=_OPTIONS, **paths)
         except OSError as error:
-            kind = EtcdUnavailable if self.heard else ConfigError  # it has worked: somebody is renewing it
+            # If the certificate has worked before, it is probably being renewed.
+            kind = EtcdUnavailable if self.heard else ConfigError
             raise kind(f"a certificate for etcd cannot be read: {error}") from None
 
     def _authenticate(self, client: Any) -> str:
@@ -279,7 +280,6 @@ def _system_ca() -> str:
     paths = ssl.get_default_verify_paths()
     if not paths.cafile:
         raise ConfigError(
-            "etcd is to be reached by https, but the system has no file of CA certificates: "
-            "name one in FTKIT_ETCD_CA_CERT"
+            "the etcd URL uses https, but the system has no file of CA certificates: set FTKIT_ETCD_CA_CERT"
         )
     return paths.cafile

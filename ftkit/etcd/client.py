@@ -1,6 +1,7 @@
-"""A client for etcd: keys, ranges, transactions, leases. Keys are strings, values are bytes. Thread-safe.
+"""Provide a thread-safe etcd client for keys, ranges, transactions and leases.
 
-`channel.py` sends the requests and chooses the server. Neither knows anything of jobs and members.
+Keys are strings and values are bytes. `channel.py` sends the requests and chooses the server. Neither module
+knows about jobs or members.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ftkit.etcd.settings import EtcdSettings as EtcdSettings
 
 
 class KV(NamedTuple):
-    """A key with its value and where in etcd's history they come from."""
+    """A key with its value, its revisions and its lease."""
 
     key: str
     value: bytes
@@ -27,18 +28,18 @@ class KV(NamedTuple):
 
 
 Listing = tuple[list[KV], int]
-"""The keys of a range, sorted, and the revision at which they were all there was."""
+"""The sorted keys of a range, and the revision at which they were read."""
 
 
 class Unchanged(NamedTuple):
-    """A condition of a transaction: the key was last written at this revision; with 0, it does not exist."""
+    """A transaction condition that the key was last written at this revision (0: that it does not exist)."""
 
     key: str
     revision: int
 
 
 class Put(NamedTuple):
-    """Write a key; with `lease`, it vanishes with that lease."""
+    """An operation that writes a key. With `lease`, the key is deleted when that lease ends."""
 
     key: str
     value: bytes
@@ -46,7 +47,7 @@ class Put(NamedTuple):
 
 
 class Delete(NamedTuple):
-    """Delete a key, if it exists; with `end`, all keys in `[key, end)`."""
+    """An operation that deletes a key if it exists, or with `end` all keys in `[key, end)`."""
 
     key: str
     end: str = ""
@@ -56,17 +57,17 @@ Op = Put | Delete
 
 
 class TxnResult(NamedTuple):
-    """Whether the conditions of a transaction held, and the revision that it has made or found."""
+    """Whether the conditions of a transaction held, and etcd's revision after the transaction."""
 
     succeeded: bool
     revision: int
     found: Mapping[str, KV]
-    """When a condition did not hold: those keys that the conditions name and that exist."""
+    """If the transaction failed, the current values of the keys in its conditions."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdStatus:
-    """One server's own account of itself; `error` is set instead when it did not answer."""
+    """The status that one etcd server reports; only `error` is set if the server did not respond."""
 
     endpoint: str
     version: str = ""
@@ -80,7 +81,7 @@ class EtcdStatus:
 
     @property
     def is_leader(self) -> bool:
-        """Say whether this server leads the cluster."""
+        """Whether this server is the leader of the cluster."""
         return self.leader != 0 and self.leader == self.member_id
 
 
@@ -103,7 +104,7 @@ class Etcd:
         self.close()
 
     def close(self) -> None:
-        """Close the connection; calls in flight, of other threads too, end with EtcdUnavailable."""
+        """Close the connection; pending calls in all threads raise EtcdUnavailable."""
         self.channel.close()
 
     # -- reading -----------------------------------------------------------------------------------
@@ -114,11 +115,11 @@ class Etcd:
         return read_kv(response.kvs[0]) if response.kvs else None
 
     def list(self, prefix: str) -> Listing:
-        """Return all keys that begin with `prefix`, sorted, and the revision at which that was so."""
+        """Return the sorted keys that begin with `prefix`, and the revision at which they were read."""
         return self.range(prefix, prefix_end(prefix))
 
     def range(self, start: str, end: str) -> Listing:
-        """Return all keys in `[start, end)`, sorted, and the revision at which that was so."""
+        """Return the sorted keys in `[start, end)`, and the revision at which they were read."""
         response = self._range(rpc.RangeRequest(key=start.encode(), range_end=end.encode()))
         return [read_kv(kv) for kv in response.kvs], int(response.header.revision)
 
@@ -129,9 +130,9 @@ class Etcd:
         return read_kv(kvs[0]).key if kvs else None
 
     def last_change(self, start: str, end: str, revision: int = 0) -> tuple[KV | None, int, int]:
-        """Return the key in `[start, end)` that was changed last, how many keys there are, and the revision.
+        """Return the most recently changed key in `[start, end)`, the number of keys, and the revision.
 
-        With `revision`, as of that one; raises Compacted when etcd no longer has it, or not yet.
+        With `revision`, read the range as of that revision. Raises Compacted if etcd does not have it.
         """
         request = rpc.RangeRequest(
             key=start.encode(),
@@ -151,10 +152,10 @@ class Etcd:
     # -- writing -----------------------------------------------------------------------------------
 
     def txn(self, conditions: Sequence[Unchanged], then: Sequence[Op]) -> TxnResult:
-        """Carry out all operations at once if all conditions hold; else read the keys that the conditions
-        name.
+        """Apply all operations atomically if all conditions hold; otherwise read the conditions' keys.
 
-        EtcdUnavailable may mean that it was carried out nevertheless: read again and decide anew.
+        The transaction may have been applied even if EtcdUnavailable is raised, so read the keys again before
+        you retry.
         """
         modified = rpc.Compare.MOD
         request = rpc.TxnRequest(
@@ -177,7 +178,7 @@ class Etcd:
         return int(response.header.revision)
 
     def delete(self, key: str) -> bool:
-        """Delete a key and say whether it was there."""
+        """Delete a key and return whether it existed."""
         return self._delete(Delete(key)) > 0
 
     def delete_prefix(self, prefix: str) -> int:
@@ -190,24 +191,24 @@ class Etcd:
     # -- leases ------------------------------------------------------------------------------------
 
     def grant(self, ttl_s: int) -> int:
-        """Make a lease and return its id."""
+        """Create a lease and return its id."""
         request = rpc.LeaseGrantRequest(TTL=ttl_s)
         return int(self.channel.call(lambda client: client.leasestub.LeaseGrant, request).ID)
 
     def keep_alive(self, lease: int, *, timeout_s: float | None = None) -> float:
-        """Renew a lease and return the seconds it now has; 0 when it is lost."""
+        """Renew a lease and return its remaining seconds, or 0 if it has expired."""
         request = rpc.LeaseKeepAliveRequest(ID=lease)
         response = self.channel.call(_keep_alive_once, request, timeout_s=timeout_s)
         return float(max(0, response.TTL))
 
     def time_to_live(self, lease: int) -> float:
-        """Return the seconds that a lease still has, without renewing it; 0 when it is gone."""
+        """Return the remaining seconds of a lease without renewing it, or 0 if it has expired."""
         request = rpc.LeaseTimeToLiveRequest(ID=lease)
         response = self.channel.call(lambda c: c.leasestub.LeaseTimeToLive, request)
         return float(max(0, response.TTL))
 
     def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Revoke a lease, if it still exists; its keys vanish."""
+        """Revoke a lease if it still exists, which deletes its keys."""
         request = rpc.LeaseRevokeRequest(ID=lease)
         with contextlib.suppress(LeaseLost):
             self.channel.call(lambda client: client.leasestub.LeaseRevoke, request, timeout_s=timeout_s)
@@ -215,13 +216,13 @@ class Etcd:
     # -- servers -----------------------------------------------------------------------------------
 
     def status(self) -> tuple[EtcdStatus, ...]:
-        """Ask each server how it is, all at once; takes 4 s at most."""
+        """Request the status of all servers in parallel, which takes at most 4 s."""
         endpoints = self.settings.endpoints
         with concurrent.futures.ThreadPoolExecutor(len(endpoints)) as pool:
             return tuple(pool.map(lambda e: _status(self.settings, e), endpoints))
 
     def server_names(self) -> tuple[str, ...]:
-        """Return what the cluster's servers call themselves."""
+        """Return the names of the cluster's servers."""
         request = rpc.MemberListRequest()
         answer = self.channel.call(lambda client: client.clusterstub.MemberList, request)
         return tuple(str(member.name) for member in answer.members)
@@ -242,13 +243,13 @@ def _keep_alive_once(client: Any) -> Any:
                 return response
         finally:
             stream.cancel()
-        raise EtcdUnavailable("etcd ended the keep-alive without an answer")
+        raise EtcdUnavailable("etcd closed the keep-alive stream without a response")
 
     return call
 
 
 def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
-    """Ask one server over a connection of its own."""
+    """Request the status of one server over a separate connection."""
     only = dataclasses.replace(settings, endpoints=(endpoint,), timeout_s=min(settings.timeout_s, 3.0))
     with contextlib.closing(Channel(only)) as channel:
         try:
@@ -268,7 +269,7 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
 
 
 def _alarms(channel: Channel) -> tuple[str, ...]:
-    """Return the cluster's alarms as `NOSPACE on <member>`; a cluster without a leader cannot tell."""
+    """Return the cluster's alarms as `NOSPACE on <member>`, or nothing if the cluster has no leader."""
     request = rpc.AlarmRequest(action=rpc.AlarmRequest.GET, memberID=0, alarm=rpc.NONE)
     try:
         answer = channel.call(lambda c: c.maintenancestub.Alarm, request, idempotent=False, timeout_s=1.0)
@@ -278,7 +279,7 @@ def _alarms(channel: Channel) -> tuple[str, ...]:
 
 
 def read_kv(kv: Any) -> KV:
-    """Return one of etcd's messages as a `KV`."""
+    """Convert a key-value message of etcd to a `KV`."""
     return KV(kv.key.decode(errors="replace"), kv.value, kv.mod_revision, kv.create_revision, kv.lease)
 
 

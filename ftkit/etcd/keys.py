@@ -1,4 +1,4 @@
-"""The names of a job's keys in etcd, and how their values are written and read."""
+"""Name a job's keys in etcd, and encode and decode their values."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ logger = logging.getLogger(__name__)
 
 TIMELINE_KEPT = 1000
 TIMELINE_BYTES = 64 * 1024 * 1024
-"""Room for the timeline in etcd, whose database has 2 GB by default; large quorums are kept less long."""
+"""The space for past quorums in etcd (default quota: 2 GB). Fewer quorums are kept if they are large."""
 _FEWEST_KEPT = 10
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`stats/<replica_id>`: how a replica group is doing."""
+    """The metrics of a replica group, stored under `stats/<replica_id>`."""
 
     replica_id: str
     incarnation: str = ""
     time: float = 0.0
-    """Wall clock, seconds since 1970."""
+    """The time of publication, in seconds since 1970."""
     epoch: int = 0
-    """Of the last committed step, with `step` the version."""
+    """The quorum id of the last committed step. Together with `step` it is the version of the state."""
     step: int = 0
     committed: int = 0
-    """Steps that this incarnation has committed."""
+    """The number of steps that this incarnation has committed."""
     phase: str = ""
     steps_per_s: float = 0.0
-    """Over the time since the last publication."""
+    """The step rate since the previous publication."""
     compute_s: float = 0.0
-    """Per committed step since the last publication, as `wait_s`."""
+    """The mean compute time per committed step since the previous publication; `wait_s` is measured alike."""
     wait_s: float = 0.0
     bytes_healed: int = 0
     inner_steps: int = 0
-    """With local training: steps of the script's own optimizer; `step` counts rounds then."""
+    """In local training, the number of steps of the script's optimizer; `step` then counts rounds."""
     inner_steps_per_s: float = 0.0
     behind: str = ""
-    """For which ranks of the group the others wait."""
+    """The ranks of this replica group that its other ranks are waiting for."""
     drifted: int = 0
-    """How often it healed because its state differed from the others'."""
+    """The number of times that this replica has healed because its state had diverged."""
     drifted_at: int = 0
-    """The last step at which it did."""
+    """The last step at which this replica's state had diverged."""
 
 
 KINDS: dict[str, type] = {
@@ -59,7 +59,7 @@ KINDS: dict[str, type] = {
     "finished": Finished,
     "stats": Stats,
 }
-"""What the values of each section are."""
+"""The type of the values in each section of a job's keys."""
 _DECODERS: dict[str, msgspec.json.Decoder[Any]] = {
     section: msgspec.json.Decoder(kind) for section, kind in KINDS.items()
 }
@@ -67,7 +67,7 @@ _ENCODER = msgspec.json.Encoder()
 
 
 ROOT = "/ftkit/"
-"""Above the keys of all jobs."""
+"""The prefix of the keys of all jobs."""
 
 
 class JobKeys:
@@ -92,11 +92,11 @@ class JobKeys:
         return self.members + replica_id
 
     def ticket_of(self, replica_id: str) -> str:
-        """Return the key of a member's ticket."""
+        """Return the key of a member's ticket, which is its request to join a quorum."""
         return self.tickets + replica_id
 
     def departed_of(self, replica_id: str) -> str:
-        """Return the key of the proof of a member's death."""
+        """Return the key that proves that a member has died or left."""
         return self.departed + replica_id
 
     def control_of(self, what: str, replica_id: str) -> str:
@@ -104,15 +104,15 @@ class JobKeys:
         return f"{self.control}{what}/{replica_id}"
 
     def stats_of(self, replica_id: str) -> str:
-        """Return the key of a member's figures."""
+        """Return the key of a member's metrics."""
         return self.stats + replica_id
 
     def timeline_of(self, quorum_id: int) -> str:
-        """Return the key of the copy of a quorum; sorted as text they are sorted as numbers."""
+        """Return the key of a past quorum; the id is padded so that the keys sort numerically."""
         return f"{self.timeline}{quorum_id:010d}"
 
     def locate(self, key: str) -> tuple[Section, str] | None:
-        """Return the section and the name within it of a key, or None for one that is not watched."""
+        """Return a key's section and its name in that section, or None if keepers do not watch the key."""
         rest = key.removeprefix(self.prefix)
         if rest in ("epoch", "abort", "finished"):
             return rest, ""  # type: ignore[return-value]
@@ -128,12 +128,12 @@ def timeline_kept(quorum_bytes: int) -> int:
 
 
 def encode(value: object) -> bytes:
-    """Write a value as it is stored."""
+    """Encode a value for storage in etcd."""
     return _ENCODER.encode(value)
 
 
 def decode(section: str, key: str, value: bytes) -> Any:
-    """Read a stored value; None, with a warning, when somebody has written nonsense there."""
+    """Decode a stored value; log a warning and return None if it is invalid."""
     try:
         return _DECODERS[section].decode(value)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -1,6 +1,6 @@
-"""Keep a lease alive, in a thread that does nothing else: no slow request of the keeper's may cost the lease.
+"""Keep a lease alive in a dedicated thread, so that a slow request of the keeper cannot let it expire.
 
-A lease that was lost is replaced. The caller then writes the keys again that were bound to it.
+A lost lease is replaced. The caller must then write the keys that were attached to it again.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ logger = logging.getLogger(__name__)
 
 
 class LeaseKeeper:
-    """Holds one lease, which it renews every `period_s` seconds or sooner; `id` is 0 while there is none.
+    """Holds one lease and renews it at least every `period_s` seconds; `id` is 0 while there is no lease.
 
-    On the lease's thread, `on_new` is called after each grant, and `on_error` when etcd did not renew or
-    grant one.
+    The lease thread calls `on_new` after each grant, and `on_error` when etcd fails to renew or grant the
+    lease.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class LeaseKeeper:
     ) -> None:
         self.id = 0
         self.heard = 0.0
-        """Monotonic time at which the last request was sent that renewed or granted the lease; 0: never."""
+        """The monotonic time at which the last successful grant or renewal was sent, or 0 before that."""
         self._etcd = etcd
         self._ttl_s = ttl_s
         self._period_s = min(period_s, ttl_s / 3)
@@ -45,15 +45,15 @@ class LeaseKeeper:
         self._thread = threading.Thread(target=self._run, name="keeper lease", daemon=True)
 
     def start(self) -> None:
-        """Ask for the lease, and keep it from now on."""
+        """Request the lease, and renew it from now on."""
         self._thread.start()
 
     def renew_soon(self) -> None:
-        """Renew the lease at once: etcd has said that it does not know it."""
+        """Renew the lease immediately, for example because etcd has reported it as unknown."""
         self._wake.set()
 
     def close(self) -> None:
-        """Stop, and give the lease back at once, so that its keys vanish."""
+        """Stop renewing the lease and revoke it, which deletes its keys."""
         self._closed.set()
         self._wake.set()
         if self.id:
@@ -66,10 +66,10 @@ class LeaseKeeper:
             try:
                 self._renew()
             except EtcdError as error:
-                logger.debug("the lease is in danger: %s", error)
+                logger.debug("could not renew the etcd lease: %s", error)
                 self._on_error(error)
             except Exception as error:
-                logger.exception("the lease's thread ends")
+                logger.exception("the etcd lease thread stopped after an unexpected error")
                 self._on_error(error)
                 return
             # After an attempt that took longer than the period, the next one follows at once.
@@ -85,7 +85,7 @@ class LeaseKeeper:
             return
         lost, self.id = self.id, 0
         if lost:
-            logger.warning("the lease was lost; asking for another")
+            logger.warning("the etcd lease was lost; requesting a new lease")
         sent = time.monotonic()
         self.id = self._etcd.grant(self._ttl_s)
         self.heard = sent

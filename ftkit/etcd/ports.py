@@ -1,7 +1,7 @@
-"""Find a free port, for the ranks of a group to meet at or for a server.
+"""Find a free port for a server or for the rendezvous of a replica group's ranks.
 
-It cannot reserve the port: another process may take it before the group's first rank does. To make that
-unlikely it looks outside the range from which the kernel serves outgoing connections.
+The port is not reserved, so another process may take it first. To make that unlikely, ports are chosen
+outside the kernel's ephemeral range.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def ephemeral_range() -> tuple[int, int]:
-    """Return the first and last port that the kernel hands out by itself."""
+    """Return the first and last port of the kernel's ephemeral range."""
     try:
         low, high = _RANGE_FILE.read_text().split()
         return int(low), int(high)
@@ -24,7 +24,7 @@ def ephemeral_range() -> tuple[int, int]:
 
 
 def is_free(port: int) -> bool:
-    """Say whether one could listen on the port now."""
+    """Return whether a server could listen on the port now."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -45,7 +45,7 @@ def free_port(taken: Container[int] = ()) -> int:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that are free now, no two alike."""
+    """Return distinct ports that are free now."""
     ports: list[int] = []
     while len(ports) < count:
         ports.append(free_port(ports))

@@ -1,4 +1,4 @@
-"""How to reach etcd: endpoints, certificates, credentials. They were checked by `ftkit.config`."""
+"""Hold the endpoints, certificates and credentials for etcd, which `ftkit.config` has validated."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from ftkit.config import Settings
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdSettings:
-    """Where etcd is and how to prove who we are."""
+    """The address of etcd and the credentials for it."""
 
     endpoints: tuple[str, ...]
-    """URLs such as `http://10.0.0.1:2379`; with several, the others are used when one fails."""
+    """URLs such as `http://10.0.0.1:2379`. If one endpoint fails, the client uses the next."""
     ca_cert: str = ""
-    """Path of the PEM file with the certificate authority; with https and without it, the system's."""
+    """The path of the certificate authority's PEM file. By default, https uses the system's certificates."""
     cert: str = ""
     """Path of the client's certificate, for mutual TLS."""
     key: str = ""
@@ -22,11 +22,11 @@ class EtcdSettings:
     user: str = ""
     password: str = dataclasses.field(default="", repr=False)
     timeout_s: float = 5.0
-    """Total time allowed for one request, repeats included."""
+    """The total time allowed for one request, including retries."""
 
     @property
     def tls(self) -> bool:
-        """Say whether the connection is encrypted."""
+        """Whether the connection is encrypted."""
         return self.endpoints[0].startswith("https://")
 
 

@@ -1,9 +1,9 @@
-"""List a range of keys, then watch it, whatever happens to etcd in between.
+"""List a range of keys and then watch it, across outages, compactions and restores of etcd.
 
-After an error the watch is registered again at once, from the last revision seen. The range is listed anew
-when etcd has compacted that revision, or has another history since it was wiped or restored from a backup
-(I8). To find that out, `_is_known` compares the last change we know with what etcd has at that revision:
-the cluster's id does not tell, since a wiped etcd that is started with the same settings has the same one.
+After an error, the watch resumes from the last revision that it has seen. It lists the range again if etcd
+has compacted that revision, or if etcd was wiped or restored from a backup (I8). `_is_known` detects the
+latter by comparing the last known change with etcd's data at that revision. The cluster id would not show it,
+because a wiped etcd with the same settings has the same id.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ logger = logging.getLogger(__name__)
 
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 2.0
 _SHORT_LIFE_S = 0.5
-"""After a stream that breaks sooner than this and has brought nothing, the next pause is longer."""
+"""The retry delay grows when a stream fails within this many seconds without delivering an event."""
 
 
 class WatchEvent(NamedTuple):
-    """One change: the new value of a key, or None when it was deleted or its lease ran out."""
+    """A change of one key; `value` is None if the key was deleted or its lease expired."""
 
     key: str
     value: bytes | None
@@ -47,7 +47,7 @@ _open: weakref.WeakSet[Watch] = weakref.WeakSet()
 
 
 def _close_all() -> None:
-    """Close all watches before the interpreter ends: an open stream may keep it waiting for ever."""
+    """Close all watches at interpreter exit, because an open stream can block the exit indefinitely."""
     watches = list(_open)
     for watch in watches:
         watch.close(wait=False)
@@ -60,16 +60,16 @@ atexit.register(_close_all)
 
 
 _TELLS_S = 0.2
-"""How long `close` waits for a callback that is under way: one may itself wait for etcd."""
+"""The seconds that `close` waits for a running callback, which may itself be waiting for etcd."""
 
 
 class Watch:
-    """Calls back from a thread of its own, which starts at once; `close` ends it. A context manager.
+    """A watch that calls back from its own thread until `close` is called; also a context manager.
 
-    `on_listing(kvs, revision)` replaces all that was known; it comes first, and again after a gap.
-    `on_events(events, revision)` brings what changed since. `on_response()` comes with every message of etcd;
-    `on_error(error)` with every failure, after which the watch goes on trying. A callback that raises
-    ends the watch: the exception is the last thing that `on_error` gets.
+    `on_listing(kvs, revision)` delivers the whole range, at the start and again after a gap.
+    `on_events(events, revision)` delivers the changes since then. `on_response()` is called for every message
+    from etcd. `on_error(error)` is called for every failure, after which the watch retries. If a callback
+    raises, the watch passes the exception to `on_error` and stops.
     """
 
     def __init__(
@@ -86,21 +86,21 @@ class Watch:
         self.start = start
         self.end = end
         self.revision = 0
-        """The last revision of which everything has been handed out."""
+        """The revision up to which all changes have been delivered."""
         self.broken_since: float | None = time.monotonic()
-        """Monotonic time since when it shows nothing; None while it works."""
+        """The monotonic time at which the watch was interrupted, or None while it works."""
         self._on_listing = on_listing
         self._on_events = on_events
         self._on_response = on_response
         self._on_error = on_error
         self._num_asked = self._num_refreshed = 0
-        """How often `refresh` was called, and which call has been answered."""
+        """The number of `refresh` calls, and the number of them that have completed."""
         self._known: dict[str, tuple[int, bytes]] = {}
-        """Of each key its mod revision and value. If etcd has others there, it has another history."""
+        """The mod revision and value of each key, by which a wiped or restored etcd is detected."""
         self._listed = False
         self._closed = threading.Event()
         self._telling = threading.RLock()
-        """Held while changes are handed out."""
+        """A lock that is held while a callback delivers changes."""
         self._lock = threading.Lock()
         self._call: Any = None
         self._thread = threading.Thread(target=self._run, name=f"watch {start}", daemon=True)
@@ -114,7 +114,7 @@ class Watch:
         self.close()
 
     def close(self, *, wait: bool = True) -> None:
-        """End the watch: no change is handed out after this; with `wait`, its thread has ended, too."""
+        """Stop delivering changes; with `wait`, also wait for the watch thread to exit."""
         quiet = self._telling.acquire(timeout=_TELLS_S)
         self._closed.set()
         if quiet:
@@ -126,9 +126,9 @@ class Watch:
             self._thread.join(self.etcd.settings.timeout_s + 5.0)
 
     def refresh(self) -> None:
-        """Read what etcd has now, and hand out what has changed; `is_fresh` says when that is done.
+        """Read etcd's current data and deliver the changes; `is_fresh` becomes true when that is done.
 
-        For use after this process or a server stood still: what the stream brings then may be old.
+        Use this after this process or a server was suspended, because the stream may then be stale.
         """
         with self._lock:
             self._num_asked += 1
@@ -137,7 +137,7 @@ class Watch:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether all has been handed out that etcd had when `refresh` was called last."""
+        """Whether all changes up to the last call of `refresh` have been delivered."""
         return self._num_refreshed == self._num_asked
 
     # -- the thread --------------------------------------------------------------------------------
@@ -149,25 +149,26 @@ class Watch:
             try:
                 self._session()
             except Compacted as error:
-                logger.info("the watch of %s lists anew: %s", self.start, error)
+                logger.info("the etcd watch on %s lists its keys again: %s", self.start, error)
                 self._listed = False
             except EtcdError as error:
                 if self._closed.is_set():
                     return
-                logger.debug("the watch of %s was interrupted: %s", self.start, error)
+                logger.debug("the etcd watch on %s was interrupted: %s", self.start, error)
                 self.broken_since = self.broken_since or time.monotonic()
                 self._on_error(error)
                 if self.revision > before or time.monotonic() > began + _SHORT_LIFE_S:
                     pause_s = _SHORTEST_PAUSE_S
-                self._closed.wait(random.uniform(0, pause_s))  # thousands may have failed at one moment
+                # jitter, because thousands of watches may fail together
+                self._closed.wait(random.uniform(0, pause_s))
                 pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
             except Exception as error:
-                logger.exception("the watch of %s ends", self.start)
+                logger.exception("the etcd watch on %s stopped after an unexpected error", self.start)
                 self._on_error(error)
                 return
 
     def _session(self) -> None:
-        """Catch up with etcd, then hand out what it brings until the stream breaks."""
+        """Catch up with etcd, then deliver changes until the stream fails."""
         asked = self._num_asked
         if not (self._listed and self._is_known(now=not self.is_fresh)):
             self._list()
@@ -192,28 +193,29 @@ class Watch:
         self._tell(self._on_listing, kvs)
 
     def _is_known(self, *, now: bool) -> bool:
-        """Say whether we have what etcd had at the last revision seen, or `now`: as many keys, and the same
-        last change.
+        """Return whether etcd has the same number of keys and the same last change as this watch.
+
+        The comparison uses etcd's current data if `now` is set, and otherwise the last revision seen.
         """
         newest, count, revision = self.etcd.last_change(self.start, self.end, 0 if now else self.revision)
         self._answered()
         ours = max(self._known.items(), key=lambda item: item[1][0], default=None)
         theirs = None if newest is None else (newest.key, (newest.mod_revision, newest.value))
         if ours != theirs or count != len(self._known) or revision < self.revision:
-            logger.info("etcd has other keys than those known here: the watch of %s lists anew", self.start)
+            logger.info("the keys under %s differ from the cached ones; listing them again", self.start)
             return False
         if now:
             self.revision = revision
         return True
 
     def _follow(self) -> None:
-        """Register the stream after the last revision and hand out what it brings, until it breaks."""
+        """Open a stream after the last revision seen, and deliver its changes until it fails."""
         client, metadata = self.etcd.channel.client()
         create = rpc.WatchCreateRequest(
             key=self.start.encode(),
             range_end=self.end.encode(),
             start_revision=self.revision + 1,
-            progress_notify=True,  # keeps the revision young in a quiet range, out of reach of compactions
+            progress_notify=True,  # advances the revision of an idle range, ahead of compactions
         )
         requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         requests.put(rpc.WatchRequest(create_request=create))
@@ -240,13 +242,13 @@ class Watch:
                 call, self._call = self._call, None
             if call is not None:
                 call.cancel()
-        raise EtcdUnavailable("etcd ended the watch")
+        raise EtcdUnavailable("etcd closed the watch stream")
 
     def _take(self, response: Any) -> None:
-        """Hand out one message of the stream."""
+        """Process one message of the stream."""
         if response.canceled:
             if response.compact_revision:
-                raise Compacted(f"the history before revision {response.compact_revision} is gone")
+                raise Compacted(f"the history before revision {response.compact_revision} has been compacted")
             raise EtcdUnavailable(f"etcd cancelled the watch: {response.cancel_reason or 'no reason given'}")
         self._answered()
         if response.created:

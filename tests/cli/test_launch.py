@@ -355,7 +355,7 @@ def test_launch_says_why_etcd_cannot_be_used(start: Start, script: Path, own_etc
     expected = {
         ("http://127.0.0.1:1", ""): "can be reached (Failed to connect to remote host: Connection refused)",
         ("http://no-such-host.invalid:2379", ""): "errors resolving no-such-host.invalid",
-        (own_etcd.url, ""): "wants to know who asks: set FTKIT_ETCD_USER",
+        (own_etcd.url, ""): "requires authentication: set FTKIT_ETCD_USER",
         (own_etcd.url, "root:wrong"): "refused user and password",
     }
     for (url, user), told in expected.items():
@@ -371,12 +371,12 @@ def test_https_without_any_certificates_is_told_in_words(start: Start) -> None:
     etcd, env = ("--etcd", "https://127.0.0.1:1"), {"SSL_CERT_FILE": "/nowhere"}
     launch = start("launch", "--groups", 1, *etcd, "--", "sleep", 300, env=env)
     doctor = start("doctor", "--no-torch", *etcd, env=env)
-    launch.says("waiting for etcd: etcd is to be reached by https, but the system has no file of CA")
+    launch.says("waiting for etcd: the etcd URL uses https, but the system has no file of CA")
     launch.signal(signal.SIGTERM)
     assert launch.wait() == 0
     assert "Traceback" not in launch.text
     assert doctor.wait() == 1
-    assert "FAIL  etcd https://127.0.0.1:1: etcd is to be reached by https" in doctor.text
+    assert "FAIL  etcd https://127.0.0.1:1: the etcd URL uses https" in doctor.text
     assert "can listen on" in doctor.text, "the other checks are made"
 
 
