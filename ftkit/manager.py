@@ -162,6 +162,7 @@ class Manager(DeprecatedManagerNames):
         ranks of each group call this, and say so by `by_all_ranks`.
         """
         self._engine.refuse_in_local_training()
+        self._engine.finish_update()
         if not self.quorum_id:
             self.join()
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
@@ -256,6 +257,7 @@ class Manager(DeprecatedManagerNames):
 
     def is_checkpoint_writer(self) -> bool:
         """Say whether this rank is the one that should write checkpoints: one in each quorum."""
+        self._engine.finish_update()
         return self.settings.group_rank == 0 and self._engine.saves and not self._engine.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
@@ -263,6 +265,7 @@ class Manager(DeprecatedManagerNames):
 
         It holds from a committed step to the next `zero_grad`, and is the same on all of them.
         """
+        self._engine.finish_update()
         # Several ranks would hear of that one after the other, and have to write a checkpoint together.
         return self._engine.saves and (self.settings.group_world_size > 1 or not self._engine.is_left_out())
 
@@ -323,6 +326,7 @@ class Manager(DeprecatedManagerNames):
 
     def state_dict(self) -> dict[str, int]:
         """Return what a checkpoint needs of the manager itself."""
+        self._engine.finish_update()
         step = self._engine.step.current_step
         version = self._engine.step.rank.version
         return {

@@ -53,6 +53,11 @@ class GradScaler(torch.amp.GradScaler):
     def _vote(self, committed: bool) -> None:
         self._committed = committed
 
+    def _is_committed(self) -> bool:
+        """Return whether the last vote has succeeded; the commit hook waits for the last optimizer."""
+        updates = self._passes.updates
+        return self._committed or (updates.is_incomplete and updates.committed)
+
     def _forget(self) -> None:
         """A step was given up, perhaps after its gradients were unscaled: those of the next are not yet."""
         self._lost = False
@@ -67,17 +72,18 @@ class GradScaler(torch.amp.GradScaler):
         """Unscale the averages: what was only accumulated is averaged first, so that all see the same."""
         self._passes.end()
         super().unscale_(optimizer)
+        self._passes.updates.mark_averaged()
 
     def step(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> float | None:
         """Let the optimizer vote, and update unless the averages hold an infinity."""
         self._passes.end()
         result = super().step(optimizer, *args, **kwargs)
-        self._lost = self._lost or not self._committed
+        self._lost = self._lost or not self._is_committed()
         return result
 
     def update(self, new_scale: float | torch.Tensor | None = None) -> None:
         """Adapt the scale to what this step found; leave it alone when the step was not committed."""
-        if (self._lost or not self._committed) and self.is_enabled():
+        if (self._lost or not self._is_committed()) and self.is_enabled():
             new_scale = self.get_scale()  # forgets what was found and keeps scale and growth count
         self._lost = False
         super().update(new_scale)

@@ -38,17 +38,25 @@ def clip_grad_norm_(
     """
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
     pipeline = None if stages is None else stages.get_group()
-    for replica in engine_of(manager).passes.replicas:
+    engine = engine_of(manager)
+    passes = engine.passes
+    for replica in passes.replicas:
         if not (parameters and replica.parameters.isdisjoint(parameters)):  # a stage may have none to clip
             replica.average_what_is_owed()
             pipeline = pipeline or replica.pipeline
+    for wrapper in passes.updates.wrappers:
+        wrapper.average_what_is_left()
     grads = [p.grad for p in parameters if p.grad is not None]
     nothing = torch.zeros(1, device=parameters[0].device if parameters else None)
-    total = _agree(manager, _group_norm(grads, norm_type, pipeline, nothing))
+    total = _group_norm(grads, norm_type, pipeline, nothing)
+    # Between the `step()` calls of two optimizers, a collective would begin the next step.
+    if not passes.updates.is_between_steps or engine.cuts_differ():
+        total = _agree(manager, total)
     if error_if_nonfinite and not total.isfinite():
         raise RuntimeError(f"the norm of the gradients is {total.item()}, so they cannot be clipped")
     with torch.no_grad():
         scale_all([local(grad) for grad in grads], (max_norm / (total + 1e-6)).clamp(max=1.0))
+    passes.updates.mark_averaged()
     return total
 
 

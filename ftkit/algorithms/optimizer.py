@@ -1,27 +1,37 @@
-"""Put the vote in front of an optimizer's step.
+"""Wrap an optimizer so that all replicas apply its update or none does.
 
-`zero_grad` begins the step, `step` ends it: vote, then update, then the schedulers. When the members do
-not commit, nothing moves and the next `zero_grad` drops the gradients.
+`zero_grad` begins a step and `step` ends it: the replicas vote, then the optimizer updates, then the
+schedulers advance. If the vote fails, nothing changes and the next `zero_grad` discards the gradients.
 """
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 import weakref
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol
 
 import torch
+from torch.utils.weak import TensorWeakRef
 
+from ftkit.algorithms.combined import CombinedOptimizer
 from ftkit.algorithms.gradients import average_gradients
+from ftkit.algorithms.rollback import Rollback
 from ftkit.algorithms.torch_inside import creates_state
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.engine import refuse_step_in_backward
 from ftkit.runtime.optimizer_state import (
+    calls_closure_once,
     load_optimizer_state,
-    materialize_optimizer_state,
+    members_of,
     needs_closure,
+    nested_optimizers,
+    parameters_of,
+    prepare_optimizer_state,
 )
 
 logger = logging.getLogger(__name__)
@@ -52,8 +62,12 @@ def step_schedule(scheduler: Scheduler) -> bool:
     return True
 
 
+class _StepLost(Exception):
+    """Leaves a method of the wrapped optimizer before it applies an update that was not committed."""
+
+
 def _inner(name: str) -> Any:
-    """Return an attribute that is the inner optimizer's, to be read and to be replaced."""
+    """Return a property that reads and assigns an attribute of the wrapped optimizer."""
     return property(
         lambda self: getattr(self.optimizer, name), lambda self, new: setattr(self.optimizer, name, new)
     )
@@ -62,73 +76,102 @@ def _inner(name: str) -> Any:
 class Optimizer(torch.optim.Optimizer):
     """A torch optimizer whose steps are committed by all replicas or by none.
 
-    It passes for the optimizer it wraps: `param_groups`, `state`, `state_dict` and everything else are the
-    inner one's, so schedulers may be built on either. Gradients may be clipped before `step` as usual.
+    All attributes and methods, such as `param_groups`, `state` and the step hooks, are those of the wrapped
+    optimizer, so a scheduler may be built on either object. Clip gradients before `step`, as usual.
 
-    With a GradScaler, use `ftkit.GradScaler`: an infinity in one replica's gradients is in
-    everybody's average, so all replicas skip the update alike (the step still counts as committed).
+    Several optimizers that one backward pass feeds share one step and one vote, whether they are wrapped
+    separately or passed as a list.
+
+    For mixed precision, use `ftkit.GradScaler`. An infinity in one replica's gradients appears in the
+    average, so all replicas skip the update. The step still counts as committed.
 
     Args:
         manager: the manager of this replica.
-        optimizer: the optimizer to wrap; not one that needs a closure, such as LBFGS.
-        schedulers: stepped after each committed update; their state is healed with the rest.
-        name: tells the schedulers of several optimizers apart.
+        optimizer: the optimizer to wrap, or a list of optimizers of disjoint parameters.
+        schedulers: schedulers that advance after each committed update; their state is healed.
+        name: distinguishes the schedulers of several optimizers in the replicated state.
     """
 
-    # torch's GradScaler then always calls `step` and says what it found, instead of leaving the step out:
-    # a replica that did not vote would make the others wait.
+    # With this flag, torch's GradScaler calls `step` even after an overflow. A replica that skipped the call
+    # would not vote, and the other replicas would wait for it.
     _step_supports_amp_scaling = True
 
     def __init__(
         self,
         manager: Manager,
-        optimizer: torch.optim.Optimizer,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         schedulers: Iterable[Scheduler] = (),
         *,
         name: str = "optimizer",
     ) -> None:
-        # torch's own constructor is left out on purpose: all it would set up belongs to the inner optimizer.
-        if needs_closure(optimizer):
-            raise ConfigError(
-                f"{type(optimizer).__name__} evaluates the loss several times per step, so there is no one "
-                "gradient to average and vote on"
-            )
-        ranks = manager.settings.group_world_size
-        if (
-            type(optimizer).__name__ == "ZeroRedundancyOptimizer"
-            and getattr(optimizer, "world_size", 1) > ranks
-        ):
-            raise ConfigError(
-                "ZeroRedundancyOptimizer spreads its state over several replica groups, and none has a whole "
-                "one to heal from; give it a process group within this one"
-            )
-        self.optimizer = optimizer
+        # The constructor of the base class is not called, because the wrapped optimizer owns all state.
+        if isinstance(optimizer, Sequence):
+            optimizer = CombinedOptimizer(optimizer)
+        if not hasattr(optimizer, "param_groups"):
+            raise ConfigError(f"expected an optimizer or a list of them, got {type(optimizer).__name__}")
+        members = members_of(optimizer) or [optimizer]
+        for member in members:
+            _refuse_state_across_groups(member, manager.settings.group_world_size)
         self._manager = manager
         self._engine = engine_of(manager)
+        self._updates = self._engine.passes.updates
         self._name = name
         self._schedulers: list[Scheduler] = []
-        """Those that are stepped with each update."""
+        """The schedulers that advance with each update."""
         self._num_schedulers = 0
         self.committed = False
         """Whether the last `step` was committed and applied."""
         self._averaged_in = 0
-        """The step whose gradients this has averaged itself, until they are used."""
-        self._has_told = self._told_of_end = False
-        self._engine.declare_optimizer(optimizer, create_state=materialize_optimizer_state)
-        self._engine.passes.turns.optimizers.add(self)
-        self._engine.on_give_up(self.optimizer.zero_grad)  # a script may drop gradients after `step` only
-        known = weakref.ref(self)  # a script may make another one in its place
+        """The last step in which this object has averaged the gradients outside the wrapped models."""
+        self._averages: dict[torch.Tensor, tuple[TensorWeakRef, int]] | None = None
+        """Each of those gradients with its version counter; None before they are averaged."""
+        self._warned_of_averaging = self._warned_of_schedule = False
+        self.optimizer = optimizer
+        for member in members:
+            self._engine.declare_optimizer(member, create_state=prepare_optimizer_state)
+        self._heal_nested_state()
+        self._updates.add(self)
+        self._engine.on_give_up(self.optimizer.zero_grad)  # Some scripts reset gradients only after `step`.
+        known = weakref.ref(self)  # The script may replace this optimizer with a new one.
         self._engine.passes.on_end(lambda: _average_what_is_left(known()))
         for scheduler in schedulers:
             self.register_scheduler(scheduler)
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("optimizer", "_manager"):  # not yet set: a copy or an unpickled object in the making
+        if name in ("optimizer", "_manager"):  # They are not set yet while the object is being copied.
             raise AttributeError(name)
-        return getattr(self.optimizer, name)
+        found = getattr(self.optimizer, name)
+        if inspect.ismethod(found) and "_updates" in vars(self) and nested_optimizers(self.optimizer):
+            return functools.partial(self._call_with_vote, found)
+        return found
 
-    # A script may replace either as a whole: `optimizer.state = defaultdict(dict)` resets it.
+    def __setattr__(self, name: str, value: Any) -> None:
+        inner = vars(self).get("optimizer")
+        is_own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
+        if not is_own and name in getattr(inner, "__dict__", ()):
+            setattr(inner, name, value)
+        else:
+            super().__setattr__(name, value)
+
+    # A script may replace either attribute, for example with `optimizer.state = defaultdict(dict)`.
     state, param_groups = _inner("state"), _inner("param_groups")
+
+    def _heal_nested_state(self) -> None:
+        """Heal the state of optimizers within the wrapped one; SAM omits it from its own state dict."""
+        if type(self.optimizer).__name__ == "ZeroRedundancyOptimizer":
+            return
+        for attribute, nested in nested_optimizers(self.optimizer).items():
+            if nested.state is not self.optimizer.state and not self._engine.joined:
+                name = f"{self._name}.{len(self._updates.wrappers)}.{attribute}"
+                self._manager.register_state_dict_fn(
+                    name, functools.partial(self._load_nested, nested), nested.state_dict
+                )
+
+    def _load_nested(self, nested: torch.optim.Optimizer, state: Any) -> None:
+        shares_groups = nested.param_groups is self.optimizer.param_groups
+        load_optimizer_state(nested, state)
+        if shares_groups:  # Loading has replaced the list.
+            self.optimizer.param_groups = nested.param_groups
 
     def register_scheduler(self, scheduler: Scheduler, *, every_step: bool = True) -> None:
         """Heal this scheduler's state, and step it after each committed update.
@@ -149,131 +192,254 @@ class Optimizer(torch.optim.Optimizer):
             self._schedulers.append(scheduler)
 
     def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # torch returns nothing
-        """Begin the step, and drop the gradients of the last one.
+        """Begin a step, reset the gradients, and return the number of committed steps.
 
-        Returns how many steps were committed before it: a replica that joins is healed here, so that a
-        `current_step()` which was read earlier is not the same on all of them.
+        A joining replica is healed in this call, so a `current_step()` that was read earlier may differ
+        between replicas. No step begins while another optimizer has yet to apply its part of the last one.
         """
-        if self._saves_or_loads() or self._engine.data_has_ended():
-            step = self._manager.current_step()  # the script may call this at the end of its loop
-        else:
+        begins = not (self._saves_or_loads() or self._updates.is_waiting_after(self.optimizer))
+        if begins and self._updates.is_incomplete:
+            self._manager.finish_step()
+        if begins and not self._engine.data_has_ended():  # A script may call this after its last step.
             step = self._manager.start_step()
             self._engine.passes.drop()
-            self._averaged_in = 0
+            self._averages = None
+        else:
+            step = self._manager.current_step()
         self.optimizer.zero_grad(set_to_none)
+        self.mark_averaged()
         return step
 
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Vote; if all members commit, update the parameters and step the schedulers.
+    def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
+        """Vote, and if the step is committed, update the parameters and advance the schedulers.
 
-        Returns what the closure returns, which is called once, before the vote.
+        An optimizer from `torch.optim` other than LBFGS evaluates `closure` once, before the vote. For any
+        other optimizer with a closure, see `step_with_rollback`. Further arguments are passed on.
 
         Raises:
-            FtkitError: the update failed half way; this member heals at the next step.
+            ConfigError: this is called within a backward pass.
+            FtkitError: the update failed partway; this replica heals at the next step.
         """
         if self._saves_or_loads():
-            return self.optimizer.step(closure)
+            return self.optimizer.step(closure, *args, **kwargs)
+        refuse_step_in_backward()
         loss = None
         if closure is not None:
+            if not calls_closure_once(self.optimizer):
+                return self.step_with_rollback(lambda c: self.optimizer.step(c, *args, **kwargs), closure)
             with torch.enable_grad():
                 loss = closure()
-        self.committed = False
         if "found_inf" in self.__dict__ and not self._engine.passes.shares_scale:
-            self._engine.passes.share_scale()  # or the user knows, from now on
+            self._engine.passes.share_scale()  # Warn only once.
             logger.warning(
-                "torch's GradScaler has a loss scale of its own on each replica, and gradients of different "
-                "scales are averaged once one comes back: use ftkit.GradScaler(manager, device) in its place"
+                "torch's GradScaler has its own loss scale on each replica, so after a restart gradients "
+                "of different scales are averaged; use ftkit.GradScaler(manager, device) instead"
             )
-        self._engine.passes.turns.take(self.optimizer)
-        committed = self._manager.should_commit()
-        self._averaged_in = 0
-        if not committed:
+        if not self._vote():
             return loss
+        with self._applying():
+            result = self._update(*((None, *args) if args else ()), **kwargs)
+        return result if closure is None else loss
+
+    def step_with_rollback(self, run: Callable[[Callable[[], Any]], Any], closure: Callable[[], Any]) -> Any:
+        """Call `run(closure)`, which steps the wrapped optimizer, then vote, and undo the step if that fails.
+
+        This serves optimizers such as LBFGS and SAM, which change the parameters between calls of the
+        closure. They receive the loss averaged over the replicas, so that all replicas take the same
+        decisions. The rollback needs one copy of the parameters and of the optimizer's state.
+        """
+        passes = self._engine.passes
+
+        def evaluate() -> Any:
+            self._averages = None
+            loss = closure()
+            passes.end()
+            return self._average_loss(loss)
+
+        self.committed = False
+        if not needs_closure(self.optimizer):  # SAM begins with the gradients of an earlier backward pass.
+            passes.end()
+        self._manager.start_step()
+        rollback = Rollback(self.optimizer)
+        committed = False
         try:
-            self._update()
+            result = run(evaluate)
+            self.mark_averaged()
+            committed = self._vote()
+        finally:
+            if not committed:
+                rollback.restore()
+        if committed:
+            with self._applying():
+                self._step_schedulers()
+        return result
+
+    def _average_loss(self, loss: Any) -> Any:
+        """Return the average of a closure's loss over the replicas, or the local loss if the step is lost."""
+        if not isinstance(loss, torch.Tensor | float):
+            return loss
+        passes, device = self._engine.passes, parameters_of(self.optimizer)[0].device
+        if isinstance(loss, torch.Tensor):
+            average = loss.detach().to(device, copy=True)
+        else:
+            average = torch.tensor(loss, dtype=torch.float64, device=device)
+        by_script = passes.by_script
+        arrived = self._manager.allreduce(average).wait()
+        passes.reset_averaged(by_script)
+        if not arrived:
+            return loss
+        return average if isinstance(loss, torch.Tensor) else average.item()
+
+    def _call_with_vote(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a method such as SAM's `second_step`, and vote when it is about to step a nested optimizer."""
+        if self._engine.in_state_callback():
+            return method(*args, **kwargs)
+        voted = False
+
+        def vote(*_: object) -> None:
+            nonlocal voted
+            if not voted:
+                voted = True
+                if not self._vote():
+                    raise _StepLost
+                stack.enter_context(self._applying())
+
+        try:
+            with ExitStack() as stack:
+                for nested in nested_optimizers(self.optimizer).values():
+                    stack.callback(nested.register_step_pre_hook(vote).remove)
+                result = method(*args, **kwargs)
+                if voted:
+                    self._step_schedulers()
+                return result
+        except _StepLost:
+            self.optimizer.zero_grad()  # The rest of the method may have been responsible for this.
+            return None
+
+    def _vote(self) -> bool:
+        self.committed = False
+        return self._updates.vote(self.optimizer, self._manager)
+
+    @contextmanager
+    def _applying(self) -> Iterator[None]:
+        """Report the outcome of the committed update that is applied within the context."""
+        try:
+            yield
         except BaseException as error:
-            self._manager.finish_step(error)
+            self._updates.finish(self.optimizer, self._manager, error)
             if not isinstance(error, Exception):
                 raise
             raise FtkitError(
-                "the update that all members have committed failed half way on this replica "
-                f"({type(error).__name__}: {error}); it heals from its peers at the next step"
+                "the committed update failed half way on this replica "
+                f"({type(error).__name__}: {error}); the replica heals from its peers at the next step"
             ) from error
-        self._manager.finish_step()
+        self._updates.finish(self.optimizer, self._manager)
         self.committed = True
-        return loss
 
     def _saves_or_loads(self) -> bool:
-        """Say whether this is called for the state's sake, and so belongs to no step."""
+        """Return whether the caller is saving or loading state, so that the call is not part of a step."""
         return self._engine.in_state_callback() or creates_state()
 
-    def average_what_is_left(self) -> None:
-        """Average what is in no wrapped model, unless the script does so.
+    def _unwrapped(self) -> list[torch.Tensor]:
+        """Return the trained parameters that belong to no wrapped model."""
+        left = [p for p in parameters_of(self.optimizer) if p.requires_grad]
+        for replica in self._engine.passes.replicas:
+            left = [parameter for parameter in left if parameter not in replica.parameters]
+        return left
 
-        An update by this replica's own gradients would make the replicas differ.
+    def has_new_gradients(self) -> bool:
+        """Return whether a parameter outside the wrapped models has a gradient that is not averaged yet."""
+        for parameter in self._unwrapped():
+            if (grad := parameter.grad) is not None:
+                known = (self._averages or {}).get(parameter)
+                if known is None or known[0]() is not grad or known[1] != grad._version:
+                    return True
+        return False
+
+    def mark_averaged(self) -> None:
+        """Record that any changes to the averaged gradients are the same on all replicas."""
+        if self._averages is not None:
+            grads = ((p, p.grad) for p in self._unwrapped())
+            self._averages = {p: (TensorWeakRef(g), g._version) for p, g in grads if g is not None}
+
+    def average_what_is_left(self) -> None:
+        """Average the gradients of the parameters outside the wrapped models, unless the script does so.
+
+        An update from this replica's own gradients would make the replicas diverge.
         """
         manager, passes = self._manager, self._engine.passes
-        if not passes.computes or self._averaged_in == passes.step:
+        left = self._unwrapped() if passes.computes else []
+        if not left:
             return
-        groups = self.optimizer.param_groups
-        left = trained = [p for group in groups for p in group["params"] if p.requires_grad]
-        for replica in passes.replicas:
-            left = [parameter for parameter in left if parameter not in replica.parameters]
-        if not left or passes.by_script >= sum(parameter.numel() for parameter in left):
+        if self._updates.is_between_steps:
+            if not any(wrapper.has_new_gradients() for wrapper in self._updates.wrappers):
+                return
+        elif self._is_averaged_in(passes.step) and not self.has_new_gradients():
             return
-        manager.start_step()  # which may find that others have come
-        self._averaged_in = passes.step
-        if len(self._engine.step_members()) == 1:
-            return
-        if not self._has_told:
-            self._has_told = True
-            what = "the model" if len(left) == len(trained) else "a part of what is trained"
-            logger.warning(
-                "%s is not wrapped, so step() averages its gradients; ftkit.DistributedDataParallel does so "
-                "during the backward pass, which is faster. (It knows those parameters only that require a "
-                "gradient when it is made.)",
-                what,
-            )
-        average_gradients(manager, left)
-        passes.reset_averaged()
+        manager.start_step()  # New replicas may join here.
+        is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
+        if not is_done and len(self._engine.step_members()) > 1:
+            if not self._warned_of_averaging:
+                self._warn_of_averaging(len(left))
+            by_script = passes.by_script
+            average_gradients(manager, left)
+            passes.reset_averaged(by_script)
+        self._averaged_in, self._averages = passes.step, {}
+        self.mark_averaged()
 
-    def _update(self) -> None:
+    def _is_averaged_in(self, step: int) -> bool:
+        return self._averages is not None and self._averaged_in == step != self._updates.last_voted_in
+
+    def _warn_of_averaging(self, num_unwrapped: int) -> None:
+        self._warned_of_averaging = True
+        is_whole = num_unwrapped == sum(p.requires_grad for p in parameters_of(self.optimizer))
+        logger.warning(
+            "%s is not wrapped, so step() averages its gradients. ftkit.DistributedDataParallel averages "
+            "them during the backward pass, which is faster",
+            "the model" if is_whole else "a part of what is trained",
+        )
+
+    def _update(self, *args: Any, **kwargs: Any) -> Any:
+        """Step the wrapped optimizer and the schedulers, unless a GradScaler has found an overflow."""
         found_inf, grad_scale = self.__dict__.get("found_inf"), self.__dict__.get("grad_scale")
         inner: Any = self.optimizer
         if found_inf is None:
-            inner.step()
+            result = inner.step(*args, **kwargs)
         elif getattr(inner, "_step_supports_amp_scaling", False):
             inner.found_inf, inner.grad_scale = found_inf, grad_scale
             try:
-                inner.step()
+                result = inner.step(*args, **kwargs)
             finally:
                 del inner.found_inf, inner.grad_scale
             if self._schedulers and found_inf.item():
-                return
+                return result
         elif found_inf.item():
-            return
+            return None
         else:
-            if grad_scale is not None:  # None: `unscale_` was called, by a script that clips
-                for parameter in (p for group in self.param_groups for p in group["params"]):
+            if grad_scale is not None:  # It is None if the script has called `unscale_`.
+                for parameter in parameters_of(inner):
                     if parameter.grad is not None:
                         parameter.grad.div_(grad_scale.to(parameter.grad.device))
-            inner.step()
+            result = inner.step(*args, **kwargs)
+        self._step_schedulers()
+        return result
+
+    def _step_schedulers(self) -> None:
         for scheduler in self._schedulers:
-            if not step_schedule(scheduler) and not self._told_of_end:
-                self._told_of_end = True
+            if not step_schedule(scheduler) and not self._warned_of_schedule:
+                self._warned_of_schedule = True
                 logger.warning(
-                    "the schedule of learning rates ends before training does, which goes on with the last "
-                    "rate. With `global_batch_size` the number of steps does not depend on who is there"
+                    "the learning rate schedule ends before training does, so training continues at the last "
+                    "rate. With `global_batch_size`, the number of steps does not depend on the replicas"
                 )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the inner optimizer's state; created first when it is still empty.
+        """Return the state of the wrapped optimizer.
 
-        So a joiner can receive its peers' state in place.
+        The initial state of a `torch.optim` optimizer is created first, so that a joining replica can receive
+        its peers' state in place.
         """
-        if not self.optimizer.state:
-            with suppress(ConfigError):  # for example, a schedule-free optimizer before its `train()`
-                materialize_optimizer_state(self.optimizer)
+        prepare_optimizer_state(self.optimizer)
         return self.optimizer.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -286,6 +452,14 @@ class Optimizer(torch.optim.Optimizer):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r})"
+
+
+def _refuse_state_across_groups(optimizer: torch.optim.Optimizer, ranks: int) -> None:
+    if type(optimizer).__name__ == "ZeroRedundancyOptimizer" and getattr(optimizer, "world_size", 1) > ranks:
+        raise ConfigError(
+            "ZeroRedundancyOptimizer spreads its state over several replica groups, so no group has a full "
+            "state to heal from; give it a process group within this replica group"
+        )
 
 
 def _average_what_is_left(optimizer: Optimizer | None) -> None:

@@ -35,7 +35,7 @@ from ftkit.runtime.healing import Healer
 from ftkit.runtime.hooks import Hook, Hooks
 from ftkit.runtime.mailbox import Mailbox
 from ftkit.runtime.objects import Stateful, StateObjects
-from ftkit.runtime.optimizer_state import materialize_optimizer_state, parameters_of
+from ftkit.runtime.optimizer_state import parameters_of, prepare_optimizer_state
 from ftkit.runtime.peers import Peers
 from ftkit.runtime.quorums import Quorums
 from ftkit.runtime.sigterm import install_sigterm
@@ -47,6 +47,17 @@ from ftkit.runtime.watchdog import Watchdog
 from transport import DistributedTransport, HTTPTransport, Transport
 
 logger = logging.getLogger(__name__)
+
+_AVERAGED_LATE = (
+    "some gradients were averaged only in step(), because they come from autograd.grad, from no_sync() or "
+    "from a model that is not wrapped. If the script clips them with torch's clip_grad_norm_ or "
+    "clip_grad_value_, they are clipped BEFORE they are averaged, which trains a different model. Use "
+    "ftkit.clip_grad_norm_, or call ftkit.average_gradients before you clip"
+)
+_IN_BACKWARD = (
+    "optimizer-in-backward is not supported: it updates parameters during the backward pass, before the "
+    "replicas have averaged the gradients and voted. Call optimizer.step() after backward()"
+)
 
 
 class Engine:
@@ -73,8 +84,9 @@ class Engine:
         )
         self.committed = self.saves = False
         """Whether the last vote was a yes, and this group should write a checkpoint of that step."""
-        self._num_stale = 0
-        """How many votes may follow on the gradients of a lost step: one for each other optimizer."""
+        self._models: list[torch.nn.Module] = []
+        self._num_buckets = 0
+        self._warned_of_clipping = False
         self.joined = self.closed = False
         self._chooses_group = pg is None
         self.peers: Peers | None = None
@@ -176,6 +188,8 @@ class Engine:
         if not self.step.started:
             self.join()
         if self.step.start():
+            if not self.settings.alone:
+                self.step.batch_check.start(self._models, data_is_healed=bool(self._streams))
             self._begins.call()
         return self.current_step()
 
@@ -183,6 +197,7 @@ class Engine:
         """Join a quorum and heal, without beginning a step."""
         self.refuse_in_local_training()
         self._join_job()
+        self.passes.updates.close()
         self.step.join()
         if self.state.received:
             self.state.received = self.saves = False
@@ -218,9 +233,12 @@ class Engine:
             reshard(module)
             if not self._in_models.issuperset(module.parameters()):
                 self.declare_model(module, f"state.{name}")
+        if any(hasattr(parameter, "_in_backward_optimizers") for parameter in self._in_models):
+            raise ConfigError(_IN_BACKWARD)
         for optimizer in self.objects.optimizers():
             if self._in_optimizers.isdisjoint(parameters_of(optimizer)):
-                self.declare_optimizer(optimizer, materialize_optimizer_state)
+                self.declare_optimizer(optimizer, prepare_optimizer_state)
+            optimizer.register_step_pre_hook(refuse_step_in_backward)
 
     def need_step(self) -> None:
         """Begin a step unless one is running."""
@@ -254,6 +272,7 @@ class Engine:
         how it travels. `parts` are the views of each parameter's gradient, needed if `cuts_differ()`.
         """
         self.need_step()
+        self._num_buckets += 1
         collectives = self.step.collectives
         call = Collective(
             collectives,
@@ -321,17 +340,14 @@ class Engine:
 
     def should_commit(self) -> bool:
         """Vote on the running step, and return whether all members commit it."""
-        is_stale = self._num_stale > 0 and not self.step.started
+        num_buckets = self._num_buckets
         self.step.passes.end()
+        if self._num_buckets > num_buckets and len(self.step_members()) > 1 and not self._warned_of_clipping:
+            self._warned_of_clipping = True
+            logger.warning(_AVERAGED_LATE)
         self.before_votes.call()
         self.need_step()
-        if is_stale:
-            self.step.report_error(FtkitError("the gradients are those of a lost step"))
         self.committed = self.step.vote()
-        if self.committed or is_stale:
-            self._num_stale = 0 if self.committed else self._num_stale - 1
-        else:
-            self._num_stale = len(self.passes.turns.optimizers) - 1
         # Now: the next quorum may begin with a group that has yet to heal.
         self.saves = self.committed and self.participating_rank() == 0
         if self.committed:
@@ -355,6 +371,11 @@ class Engine:
         self.step.finish(error)
         if error is None:
             self.commits.call()
+
+    def finish_update(self) -> None:
+        """Finish a step that only waits for a further optimizer, because the script reads its result now."""
+        if self.passes.updates.is_incomplete:
+            self.finish_step()
 
     def errored(self) -> Exception | None:
         """Return the first error of this step, if any."""
@@ -421,6 +442,7 @@ class Engine:
         `any_cut`: each group may divide it over its ranks in its own way; see `cuts_differ`. `sent` tells how
         its averages are sent, which must be the same everywhere, too.
         """
+        self._models.append(module)
         self._in_models.update(module.parameters())
         self.state.declare_model(module, name, any_cut=any_cut, sent=sent)
 
@@ -452,12 +474,17 @@ class Engine:
 
     def _save_counters(self) -> object:
         wrappers = [replica.state_dict() for replica in self.passes.replicas]
-        return {"batches_committed": self.step.batches_committed, "wrappers": wrappers}
+        return {
+            "batches_committed": self.step.batches_committed,
+            "wrappers": wrappers,
+            "batch_hashes": self.step.batch_check.seen,
+        }
 
     def _load_counters(self, state: object) -> None:
         assert isinstance(state, Mapping), "as saved"
         self.step.batches_committed = int(state["batches_committed"])
         self.passes.receive(state.get("wrappers", []))
+        self.step.batch_check.load(state.get("batch_hashes", ()))
 
     def on_quorum(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` when the first step of a quorum has begun: on all members alike."""
@@ -504,9 +531,16 @@ class Engine:
             if self.joined and self.mailbox.fatal is None and not self.mailbox.gone:
                 self.step.close(finished=finished)
         finally:
+            self.step.batch_check.stop()
             for replica in self.passes.replicas:  # the script may train its model on without this manager
                 replica.remove()
             self.opened.close()
+
+
+def refuse_step_in_backward(*_: object) -> None:
+    """Raise an error if an optimizer steps within a backward pass; usable as a step pre-hook."""
+    if torch._C._current_graph_task_id() != -1:
+        raise ConfigError(_IN_BACKWARD)
 
 
 def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
 import torch
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.optimizer_state import load_optimizer_state
+from ftkit.runtime.optimizer_state import load_optimizer_state, members_of
 
 _METHODS = ("state_dict", "load_state_dict")
 _EXAMPLE = 'state={"model": model, "optimizer": optimizer}'
@@ -67,7 +67,7 @@ class StateObjects:
             raise ValueError(f"it has the objects {sorted(state)}, this replica has {sorted(self.by_name)}")
         for name, item in self.by_name.items():
             saved = state[name]
-            if isinstance(item, torch.optim.Optimizer) and _has_torch_layout(saved):
+            if isinstance(item, torch.optim.Optimizer) and isinstance(saved, dict):
                 load_optimizer_state(item, saved)
             else:
                 item.load_state_dict(saved)
@@ -80,10 +80,4 @@ class StateObjects:
         """Yield the objects that are optimizers, and the members of containers such as torchtitan's."""
         for item in self.by_name.values():
             if isinstance(item, torch.optim.Optimizer):
-                members = item if isinstance(item, Iterable) else [item]
-                yield from (member for member in members if isinstance(member, torch.optim.Optimizer))
-
-
-def _has_torch_layout(saved: object) -> bool:
-    """Return whether an optimizer's state dict has the layout of `torch.optim.Optimizer.state_dict`."""
-    return isinstance(saved, Mapping) and {"state", "param_groups"} <= saved.keys()
+                yield from members_of(item)

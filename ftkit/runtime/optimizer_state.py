@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import copy
 import inspect
-from contextlib import nullcontext
+from collections.abc import Iterable
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
@@ -28,6 +29,41 @@ def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     return parameter is not None and parameter.default is inspect.Parameter.empty
 
 
+def members_of(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return the optimizers in a container, such as torchtitan's, or else the optimizer itself."""
+    members = optimizer if isinstance(optimizer, Iterable) else [optimizer]
+    return [member for member in members if isinstance(member, torch.optim.Optimizer)]
+
+
+def nested_optimizers(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:
+    """Return the optimizers that this one delegates to, such as SAM's base optimizer, by attribute name."""
+    return {name: item for name, item in vars(optimizer).items() if isinstance(item, torch.optim.Optimizer)}
+
+
+def calls_closure_once(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether `step` is known to call its closure once, before it changes anything."""
+    return isinstance(optimizer, Iterable) or (_is_from_torch(optimizer) and not needs_closure(optimizer))
+
+
+def _is_from_torch(optimizer: torch.optim.Optimizer) -> bool:
+    return str(inspect.unwrap(type(optimizer).step).__module__).startswith("torch.optim.")
+
+
+def prepare_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
+    """Create the initial state of an optimizer that has none, if its initial state is known.
+
+    That is the case for the optimizers in `torch.optim`. Any other optimizer is left alone, and a joining
+    replica receives its state in new tensors. The exception is an optimizer of sharded parameters, because a
+    rank needs a tensor that tells it which shard to receive.
+    """
+    for member in members_of(optimizer):
+        if member.state:
+            continue
+        if _is_from_torch(member) or any(isinstance(p, DTensor) for p in parameters_of(member)):
+            with suppress(ConfigError):
+                materialize_optimizer_state(member)
+
+
 def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
     """Create the state of every parameter that has none, as it is before a first step.
 
@@ -41,10 +77,13 @@ def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
             f"{type(optimizer).__name__} needs a closure: its state cannot be created beforehand"
         )
     groups = optimizer.param_groups
+    before = [dict(group) for group in groups]
     parameters = [group["params"] for group in groups]
     try:
         for group in groups:
             group["params"] = []
+            if "train_mode" in group:  # Schedule-free optimizers refuse to step in evaluation mode.
+                group["train_mode"] = True
         for group, members in zip(groups, parameters, strict=True):
             if isinstance(optimizer, torch.optim.SGD) and (not group["momentum"] or group["dampening"]):
                 continue
@@ -54,8 +93,9 @@ def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
                     if state:
                         optimizer.state[parameter] = state
     finally:
-        for group, members in zip(groups, parameters, strict=True):
-            group["params"] = members
+        for group, values in zip(groups, before, strict=True):  # A step may count in its groups.
+            group.clear()
+            group.update(values)
 
 
 def _first_state(
@@ -65,6 +105,8 @@ def _first_state(
     # A copy, not zeros: some optimizers keep a master copy of the parameter in their state.
     stand_in = torch.nn.Parameter(parameter.detach().clone())
     stand_in.grad = torch.zeros_like(stand_in)
+    if isinstance(optimizer, torch.optim.SparseAdam):
+        stand_in.grad = stand_in.grad.to_sparse()
     group["params"] = [stand_in]
     # Schedule-free optimizers and others count their steps in the groups, also in the empty ones.
     before = [dict(each) for each in optimizer.param_groups]
@@ -104,7 +146,10 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
     of a bfloat16 model: the member that loads would no longer have the bits of its source. Of whole tensors
     that belong to a sharded parameter, as in the checkpoint of one process, each rank takes its part.
     """
-    order = [p for group in optimizer.param_groups for p in group["params"]]
+    if not {"state", "param_groups"} <= state_dict.keys():  # The optimizer has a layout of its own.
+        optimizer.load_state_dict(state_dict)
+        return
+    order = parameters_of(optimizer)
     ids = [i for group in state_dict["param_groups"] for i in group["params"]]
     states = dict(state_dict["state"])  # an optimizer may keep something for no parameter
     states |= {

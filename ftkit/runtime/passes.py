@@ -12,6 +12,7 @@ from typing import Protocol
 import torch
 
 from ftkit.runtime.turns import Turns
+from ftkit.runtime.updates import Updates
 
 
 class Replica(Protocol):
@@ -58,6 +59,7 @@ class Passes:
         self._received: tuple[int, Sequence[object]] = (0, ())
         """The value of `step` at the last heal, and the `state_dict` of each of the source's wrappers."""
         self.turns = Turns()
+        self.updates = Updates(self)
         self.begin()
 
     def begin(self) -> None:

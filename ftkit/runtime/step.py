@@ -21,6 +21,7 @@ from ftkit.core.rank import Phase
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.batch_check import SLOTS, BatchCheck
 from ftkit.runtime.collectives import Collective, Collectives
 from ftkit.runtime.connections import first_line
 from ftkit.runtime.passes import Passes
@@ -50,6 +51,7 @@ class TrainingStep:
         self.cuts_differ = False
         """Whether the groups that began the running step divide the model in different ways."""
         self.passes = Passes()
+        self.batch_check = BatchCheck()
         self.signalled = ""
         """The signal that asks this process to leave; its handler only notes it, the watchdog acts on it."""
         self.stays_until = 0.0
@@ -165,6 +167,8 @@ class TrainingStep:
         if self.committing:
             self.finish()
         self._salvager.wait_idle()
+        if self.rank.loop.place != self.passes.turns.following:  # Another optimizer has shared the vote.
+            self.rank.loop.end(self.passes.turns.following)
         if self.rank.lacks_members:
             self.quorums.fail(GroupError("fewer than min_replicas replica groups are left"))
         self._advance()
@@ -337,11 +341,18 @@ class TrainingStep:
         self.rank.loop.end(self.passes.turns.following)
         committed = False
         if self.rank.phase is Phase.COMPUTING:  # else the step could not be saved
-            committed = self.rank.conclude(self._agree(self.rank.count(self._cast())))
+            reduced = self._cast()
+            committed = self.rank.conclude(self._agree(self.rank.count(reduced and reduced[:-SLOTS])))
+            if committed and reduced:
+                self.batch_check.compare(reduced[-SLOTS:], self._replica_rank())
+        self.batch_check.end_step()
         if not committed:
             why = self.rank.error or self.rank.failed
             self.quorums.record("failed_step", why=why)
         return committed
+
+    def _replica_rank(self) -> int:
+        return 0 if self.rank.plan is None else self.rank.plan.replica_rank
 
     def _end_reductions(self) -> None:
         """Wait until all averages are there, on all ranks of the group, or the step is lost."""
@@ -367,6 +378,7 @@ class TrainingStep:
             digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
             ready, taken = self.quorums.enterable(), self.passes.taken
             ballot = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=taken)
+            ballot += self.batch_check.ballot(self._replica_rank())
             self._connections.votes.reduced = self.collectives.num_begun
             reduced = self._connections.votes.highest(ballot)
         except GroupError as error:

@@ -40,6 +40,12 @@ class Turns:
         """Whether the script comes back to its first optimizer; for a while that is taken for granted."""
         return len(self.optimizers) > 1 and (self._knows_top or self._num_votes < ALONE)
 
+    def merge(self, optimizer: object) -> None:
+        """Stop counting an optimizer that shares the votes of another one."""
+        self.optimizers.discard(optimizer)
+        if len(self.optimizers) < 2:
+            self.following = 0
+
     def take(self, optimizer: object) -> None:
         """The vote at hand is on a step of this optimizer."""
         if len(self.optimizers) < 2:

@@ -161,11 +161,6 @@ def test_a_scheduler_that_the_script_steps_itself_is_healed_all_the_same() -> No
     assert plateaus[1].num_bad_epochs == 1
 
 
-def test_an_optimizer_that_needs_a_closure_is_refused() -> None:
-    with pytest.raises(ConfigError, match="LBFGS"):
-        Optimizer(World(1).members[0], optim.LBFGS(nn.Linear(1, 1).parameters()))
-
-
 def test_an_update_that_fails_half_way_is_reported_so_that_the_member_heals() -> None:
     manager, module, optimizer = build()
     optimizer.register_step_post_hook(lambda *_: 1 / 0)

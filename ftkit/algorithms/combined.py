@@ -1,0 +1,96 @@
+"""Present several optimizers as one, for `ftkit.Optimizer(manager, [muon, adamw])`."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import torch
+
+from ftkit.errors import ConfigError
+from ftkit.runtime.optimizer_state import load_optimizer_state, needs_closure, parameters_of
+
+
+class CombinedOptimizer(torch.optim.Optimizer):
+    """Optimizers of disjoint parameters that step in the given order on the same gradients."""
+
+    def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
+        # The constructor of the base class is not called, because the members own all groups and state.
+        self.optimizers = list(optimizers)
+        if not self.optimizers:
+            raise ConfigError("the list of optimizers is empty")
+        taken: set[torch.Tensor] = set()
+        for member in self.optimizers:
+            name = type(member).__name__
+            if not isinstance(member, torch.optim.Optimizer) or "_engine" in vars(member):
+                raise ConfigError(f"the list must contain unwrapped torch optimizers, but has a {name}")
+            if needs_closure(member):
+                raise ConfigError(f"{name} needs a closure and cannot share a step; wrap it separately")
+            if not taken.isdisjoint(parameters_of(member)):
+                raise ConfigError(f"{name} shares a parameter with an earlier optimizer in the list")
+            taken.update(parameters_of(member))
+        first, last = self.optimizers[0], self.optimizers[-1]
+        self.defaults = {
+            key: value
+            for key, value in first.defaults.items()
+            if all(key in member.defaults for member in self.optimizers)
+        }
+        # Step hooks run before the first update and after the last one.
+        self._optimizer_step_pre_hooks = first._optimizer_step_pre_hooks
+        self._optimizer_step_post_hooks = last._optimizer_step_post_hooks
+
+    def __iter__(self) -> Iterator[torch.optim.Optimizer]:
+        return iter(self.optimizers)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        """The groups of all members; a scheduler may change their values."""
+        return [group for member in self for group in member.param_groups]
+
+    @property
+    def state(self) -> ChainMap[torch.Tensor, Any]:  # type: ignore[override]
+        """A view of the state of all members."""
+        return ChainMap(*(dict(member.state) for member in self))
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Reset the gradients of all members."""
+        for member in self:
+            member.zero_grad(set_to_none)
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Evaluate the closure once, then step all members."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        for member in self:
+            member.step()
+        return loss
+
+    def train(self) -> None:
+        """Switch the members that have modes, such as schedule-free optimizers, to training."""
+        for member in self:
+            getattr(member, "train", lambda: None)()
+
+    def eval(self) -> None:
+        """Switch the members that have modes to evaluation."""
+        for member in self:
+            getattr(member, "eval", lambda: None)()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state dicts of the members, in order."""
+        return {"optimizers": [member.state_dict() for member in self]}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load what `state_dict` returned."""
+        saved = state_dict.get("optimizers", ())
+        if len(saved) != len(self.optimizers):
+            raise ValueError(f"the state is not that of a list of {len(self.optimizers)} optimizers")
+        for member, state in zip(self, saved, strict=True):
+            load_optimizer_state(member, state)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Refuse the group, because it is not known which member should train it."""
+        raise ConfigError("this wraps several optimizers; call add_param_group() on the one that you mean")
+
+    def __repr__(self) -> str:
+        return repr(self.optimizers)

@@ -1,0 +1,172 @@
+"""Warn when replicas train on identical batches, or when a restarted replica repeats its data.
+
+In the first steps of each quorum, a forward hook hashes the inputs of the models. The hashes are sent with
+the vote, so the check needs no collective of its own. Later steps run without the hook.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+logger = logging.getLogger(__name__)
+
+SLOTS = 8
+"""How many hashes a vote carries. In a larger quorum, several replicas share a slot."""
+
+_STEPS = 4
+"""How many steps of each quorum are checked."""
+_REMEMBERED = 256
+"""How many hashes the job keeps, from its beginning on."""
+_SAMPLE = 1 << 18
+"""How many elements of a large input are hashed, at least."""
+_DEPTH = 4
+"""How deeply tensors may be nested in the arguments of a model."""
+
+_IDENTICAL = (
+    "this replica and another one train on identical batches, so the second one adds nothing. The likely "
+    "cause is a DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in "
+    "every replica. Use ftkit.DataLoader, or call manager.seed() before you draw data (docs/porting.md)"
+)
+_REPEATED = (
+    "this replica has started in a running job and repeats batches that the job has already trained on. The "
+    "likely cause is a data iterator or a seed that starts from the beginning after each restart. Use "
+    "ftkit.DataLoader, or seed the data with manager.seed(base + manager.start_step()) (docs/porting.md)"
+)
+
+
+class BatchCheck:
+    """The hashes of this rank's first batches, and those that the other replicas have reported."""
+
+    def __init__(self) -> None:
+        self.seen: list[int] = []
+        """The hashes of the batches that the job has checked; a joining replica receives them."""
+        self._before: set[int] = set()
+        """The hashes that the job had seen before this process made its first step."""
+        self._has_stepped = False
+        self._handles: list[RemovableHandle] = []
+        self._steps_left = 0
+        self._hash = 0
+        """The hash of the running step's inputs, or 0 if there were none."""
+        self._identical, self._repeated = _Evidence(_IDENTICAL), _Evidence(_REPEATED)
+
+    def load(self, seen: Iterable[int]) -> None:
+        """Take over the hashes that the job has seen."""
+        self.seen = list(seen)
+        if not self._has_stepped:
+            self._before = set(self.seen)
+
+    def start(self, models: Iterable[torch.nn.Module], *, data_is_healed: bool) -> None:
+        """Check the next steps. If `data_is_healed`, a loader keeps the position, so nothing is repeated."""
+        self.stop()
+        self._steps_left = _STEPS
+        self._identical.reset()
+        if data_is_healed:
+            self._before = set()
+        for model in models:
+            with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
+                self._handles.append(model.register_forward_pre_hook(_Hook(self._add), with_kwargs=True))
+
+    def stop(self) -> None:
+        """Remove the hooks."""
+        while self._handles:
+            self._handles.pop().remove()
+        self._steps_left = self._hash = 0
+
+    def _add(self, inputs: object) -> None:
+        for tensor in _tensors_in(inputs, _DEPTH):
+            with suppress(RuntimeError, TypeError):  # Some tensor subclasses do not expose their memory.
+                self._hash = zlib.crc32(_bytes_of(tensor), self._hash) or 1
+
+    def ballot(self, place: int) -> list[int]:
+        """Return the numbers that the replica with the rank `place` adds to its ballot."""
+        slots = [0] * SLOTS
+        slots[place % SLOTS] = self._hash
+        return slots
+
+    def compare(self, slots: Sequence[int], place: int) -> None:
+        """Compare this replica's hash with the reduced ballots of a committed step."""
+        self._has_stepped = True
+        if not self._steps_left:
+            return
+        if self._hash:
+            others = [value for slot, value in enumerate(slots) if slot != place % SLOTS]
+            self._identical.add(self._hash, matches=self._hash in others)
+            self._repeated.add(self._hash, matches=self._hash in self._before)
+        new = [value for value in dict.fromkeys(slots) if value and value not in self.seen]
+        self.seen = [*self.seen, *new][:_REMEMBERED]
+        self._steps_left -= 1
+        if not self._steps_left:
+            self._before = set()
+            self.stop()
+
+    def end_step(self) -> None:
+        """Forget the inputs of the step that has ended."""
+        self._hash = 0
+
+
+class _Evidence:
+    """A warning that is logged once, when two different batches have matched and none has failed to.
+
+    One matching hash proves nothing, because the only inputs of a model may be constants.
+    """
+
+    def __init__(self, message: str) -> None:
+        self._message = message
+        self._warned = False
+        self.reset()
+
+    def reset(self) -> None:
+        self._matched: set[int] = set()
+        self._refuted = False
+
+    def add(self, value: int, *, matches: bool) -> None:
+        self._refuted = self._refuted or not matches
+        self._matched.add(value)
+        if len(self._matched) > 1 and not (self._refuted or self._warned):
+            self._warned = True
+            logger.warning("%s", self._message)
+
+
+class _Hook:
+    """A forward pre-hook that reports training inputs; in a copy of the module it does nothing."""
+
+    def __init__(self, report: Callable[[object], None] | None = None) -> None:
+        self._report = report
+
+    def __call__(self, module: torch.nn.Module, args: Any, kwargs: Any = None) -> None:
+        if torch.compiler.is_compiling() or self._report is None:
+            return
+        if torch.is_grad_enabled():
+            self._report((args, kwargs))
+
+    def __reduce__(self) -> tuple[type[_Hook], tuple[()]]:
+        return _Hook, ()
+
+
+def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:
+    """Yield the tensors in nested containers and in the attributes of batch objects."""
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif depth >= 0 and not isinstance(value, torch.nn.Module | type):
+        if not isinstance(value, Mapping | list | tuple):
+            value = getattr(value, "__dict__", ())
+        items: Any = value.values() if isinstance(value, Mapping) else value
+        for item in items:
+            yield from _tensors_in(item, depth - 1)
+
+
+def _bytes_of(tensor: torch.Tensor) -> bytes:
+    """Return the bytes of a tensor, or of evenly spaced elements if it is large."""
+    flat = tensor.detach().reshape(-1)
+    # An odd stride does not select the same column of every row.
+    sample = flat[:: (flat.numel() // _SAMPLE - 1) | 1] if flat.numel() > 2 * _SAMPLE else flat
+    copy = torch.empty(sample.shape, dtype=sample.dtype, device="cpu").copy_(sample)
+    return ctypes.string_at(copy.data_ptr(), copy.nbytes) if copy.data_ptr() else b""

@@ -1,0 +1,149 @@
+"""Let all optimizers that one backward pass feeds share one step and one vote.
+
+The first `step()` call votes. Another optimizer shares that vote if its `step()` is called before the next
+step begins, which means that there are no new gradients. Each optimizer applies its own update when the
+script calls it. Peers receive state only at the beginning of a step, so they never see half an update.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Protocol
+
+import torch
+
+from ftkit.runtime.optimizer_state import parameters_of
+from ftkit.runtime.turns import Turns
+
+
+class Wrapper(Protocol):
+    """The part of `ftkit.Optimizer` that this module uses."""
+
+    optimizer: torch.optim.Optimizer
+
+    def has_new_gradients(self) -> bool:
+        """Return whether a parameter outside the wrapped models has a gradient that is not averaged yet."""
+
+    def average_what_is_left(self) -> None:
+        """Average the gradients of the parameters outside the wrapped models."""
+
+    def mark_averaged(self) -> None:
+        """Record that the current gradients are averages."""
+
+
+class Voter(Protocol):
+    """The part of `ftkit.Manager` that this module uses."""
+
+    def should_commit(self) -> bool:
+        """Vote on the running step."""
+
+    def finish_step(self, error: BaseException | None = None) -> None:
+        """Record that the update was applied, or that it failed."""
+
+
+class StepRecord(Protocol):
+    """The part of `Passes` that this module uses."""
+
+    step: int
+    turns: Turns
+
+    def end(self) -> None:
+        """Average the gradients that are not averaged yet, which begins a step if there are any."""
+
+
+class Updates:
+    """The last vote that an optimizer has cast, and the optimizers that have used it."""
+
+    def __init__(self, passes: StepRecord) -> None:
+        self._passes = passes
+        self._wrappers: list[weakref.ref[Wrapper]] = []
+        self._shares: weakref.WeakKeyDictionary[Wrapper, bool] = weakref.WeakKeyDictionary()
+        """Whether an optimizer has ever shared a vote. It has no entry until the script has shown that."""
+        self._is_open = False
+        self.last_voted_in: int | None = None
+        """The number of the step, as `Passes` counts it, that the last vote has ended."""
+        self.committed = False
+        """The result of the last vote."""
+        self._stepped: list[torch.optim.Optimizer] = []
+        self._expected: list[Wrapper] = []
+        """The optimizers that have yet to apply their part of the last update, or to skip it."""
+
+    def add(self, wrapper: Wrapper) -> None:
+        """Register an optimizer for as long as the script keeps it."""
+        self._wrappers = [*map(weakref.ref, self.wrappers), weakref.ref(wrapper)]
+        self._passes.turns.optimizers.add(wrapper)
+
+    @property
+    def wrappers(self) -> list[Wrapper]:
+        """The registered optimizers, in the order of their creation."""
+        return [wrapper for reference in self._wrappers if (wrapper := reference()) is not None]
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether an optimizer has voted, and no step has begun since."""
+        return self._is_open and self.last_voted_in == self._passes.step
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether some optimizers have used the last vote and others are expected to follow."""
+        return bool(self._expected) and self.is_between_steps
+
+    def mark_averaged(self) -> None:
+        """Record that ftkit has changed averaged gradients in the same way on all replicas."""
+        for wrapper in self.wrappers:
+            wrapper.mark_averaged()
+
+    def is_waiting_after(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether `optimizer` has used the last vote and others are expected to follow."""
+        return self.is_incomplete and optimizer in self._stepped
+
+    def vote(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
+        """Return whether `optimizer` may update its parameters; vote unless the last vote covers it."""
+        turns = self._passes.turns
+        wrapper = next((w for w in self.wrappers if w.optimizer is optimizer), None)
+        may_share = self.is_between_steps and optimizer not in self._stepped
+        if may_share and self.committed:
+            self._passes.end()
+        if may_share and self.is_between_steps:
+            if wrapper is not None and (self.committed or self._shares.get(wrapper, True)):
+                self._shares[wrapper] = True
+                turns.merge(wrapper)
+            else:  # This optimizer normally has a step of its own, which is lost along with the last one.
+                turns.take(optimizer)
+        else:
+            self.close()
+            if wrapper is not None:
+                self._shares.setdefault(wrapper, False)
+                turns.optimizers.add(wrapper)
+            turns.take(optimizer)
+            self.committed = voter.should_commit()
+            self._is_open, self.last_voted_in = True, self._passes.step
+        self._stepped.append(optimizer)
+        self._expected = [w for w in self.wrappers if w.optimizer not in self._stepped and self._is_fed(w)]
+        return self.committed
+
+    def finish(
+        self, optimizer: torch.optim.Optimizer, voter: Voter, error: BaseException | None = None
+    ) -> None:
+        """Record the update of `optimizer`, and finish the step unless another optimizer is expected.
+
+        If an expected optimizer does not follow, the step is finished when the next one begins.
+        """
+        for wrapper in self.wrappers:
+            if wrapper.optimizer is optimizer:
+                wrapper.mark_averaged()  # An update may overwrite the gradients.
+        if error is not None or not self._expected:
+            voter.finish_step(error)
+
+    def _is_fed(self, wrapper: Wrapper) -> bool:
+        """Return whether an optimizer has gradients and is not known to have steps of its own."""
+        shares = self._shares.get(wrapper)
+        if shares is False or (shares and not self.committed):  # A lost step may have left no gradients.
+            return shares
+        return any(parameter.grad is not None for parameter in parameters_of(wrapper.optimizer))
+
+    def close(self) -> None:
+        """Let no further optimizer share the last vote."""
+        for wrapper in self._expected:
+            self._shares.setdefault(wrapper, False)
+        self._is_open, self._stepped, self._expected = False, [], []
