@@ -97,6 +97,8 @@ class IndexedSource:
         self._used: set[str] = set()
         """The global generators from which the samplers draw."""
         self._is_first = True
+        self._has_begun = False
+        """Whether the job has drawn an order."""
         self._released: dict[str, Any] | None = None
         """The sample order of a checkpoint that an earlier release has written."""
 
@@ -110,7 +112,7 @@ class IndexedSource:
     # -- the order of an epoch -------------------------------------------------------------------------
 
     def _randomness(self) -> Randomness:
-        return Randomness([self._loader, *sharding.samplers_of(self._loader)])
+        return Randomness(sharding.samplers_of(self._loader))
 
     def _shared_part(self, states: States) -> States:
         return {name: state for name, state in states.items() if name not in GLOBAL or name in self._used}
@@ -122,6 +124,7 @@ class IndexedSource:
             with randomness.using(dict(self._starts[epoch])):
                 return self._list_batches(epoch, world_size)
         self._draw_worker_seed()
+        self._has_begun = True
         before = randomness.get()
         found = self._list_batches(epoch, world_size)
         if self.is_shared:
@@ -247,9 +250,14 @@ class IndexedSource:
         """Return what a peer needs to draw the same order in the open epochs and in later ones."""
         if not self.is_shared:
             return {"released": self._released}
+        now = self._shared_part(self._randomness().get())
+        if not (self._has_begun or sharding.is_batch_shard(self._sharder)):
+            # Under DDP only Accelerate copies the generators of the first rank to the others.
+            now = {name: state for name, state in now.items() if isinstance(state, int)}
         return {
             "starts": {str(number): encode(start) for number, start in self._starts.items()},
-            "now": encode(self._shared_part(self._randomness().get())),
+            "now": encode(now),
+            "has_begun": self._has_begun,
             "released": self._released,
         }
 
@@ -260,7 +268,7 @@ class IndexedSource:
         if self.is_shared and "now" in state:
             now = decode(state["now"])
             self._starts = {int(number): decode(start) for number, start in state["starts"].items()}
-            self._used = now.keys() & set(GLOBAL)
+            self._used, self._has_begun = now.keys() & set(GLOBAL), state["has_begun"]
             self._randomness().set(now)
 
     def forget(self, before: int) -> None:

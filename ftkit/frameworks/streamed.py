@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from ftkit.data.prefetch import WorkerInit
 from ftkit.frameworks import sharding
 from ftkit.frameworks.proxy import inner_loader, patched
-from ftkit.frameworks.randomness import Randomness, States, decode, encode
+from ftkit.frameworks.randomness import GLOBAL, Randomness, States, decode, encode
 
 Split = Callable[[int], Iterator[Any]]
 """Given a world size, yield the batches of all ranks of one epoch, step by step and rank by rank."""
@@ -119,18 +119,26 @@ class StreamedSource:
 
     def _private(self) -> States:
         if self._now is None:
-            self._now = Randomness(self._owners()).get()
+            self._now = Randomness(()).get()
         return self._now
+
+    def _snapshot(self) -> States:
+        """Return the private states, and those of the generators and seeds of the dataset and its loader."""
+        return Randomness(self._owners()).get() | self._private()
+
+    def _restore(self, states: States) -> None:
+        self._now = {name: state for name, state in states.items() if name in GLOBAL}
+        Randomness(self._owners()).set({name: states[name] for name in states.keys() - set(GLOBAL)})
 
     def open(self, epoch: int, world_size: int) -> StreamedEpoch:
         """Begin an epoch, or repeat the one that the peers have begun."""
-        randomness, split = Randomness(self._owners()), self._split
+        randomness, split = Randomness(()), self._split
         if split is None:
             return StreamedEpoch(lambda: iterate(self._loader), randomness, None)
         if epoch not in self._starts:
-            self._starts[epoch] = self._private()
+            self._starts[epoch] = self._snapshot()
             torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator
-        self._now = dict(self._starts[epoch])
+        self._restore(self._starts[epoch])
         return StreamedEpoch(lambda: split(world_size), randomness, self._now)
 
     def skip_epoch(self) -> None:
@@ -151,14 +159,14 @@ class StreamedSource:
         if not self.is_shared:
             return {}
         starts = {str(number): encode(start) for number, start in self._starts.items()}
-        return {"starts": starts, "now": encode(self._private())}
+        return {"starts": starts, "now": encode(self._snapshot())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Adopt the random states of a peer or of a checkpoint."""
         if self.is_shared and "starts" in state:
             starts = {int(number): decode(start) for number, start in state["starts"].items()}
             if self.state_dict()["starts"] != state["starts"] or not starts:  # else an open epoch advances it
-                self._now = decode(state["now"])
+                self._restore(decode(state["now"]))
             self._starts = starts
 
     def forget(self, before: int) -> None:

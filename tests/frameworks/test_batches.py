@@ -325,6 +325,24 @@ def test_a_loader_that_is_not_sharded_is_read_whole_and_a_joiner_skips_to_the_po
     assert [*found, job.epoch(), job.epoch()] == expected
 
 
+def test_a_seed_that_a_stream_changes_in_each_epoch_takes_effect():
+    class Reseeded(IterableDataset):
+        def __init__(self):
+            self.set_epoch(0)
+
+        def set_epoch(self, epoch):
+            self.seed = epoch
+
+        def __iter__(self):
+            return iter(random.Random(self.seed).sample(DATA, 12))
+
+    job = Job(lambda _: DataLoader(Reseeded(), 3), splits=DataLoaderConfiguration())
+    for epoch in range(3):
+        assert [x for step in job.epoch() for batch in step for x in batch] == random.Random(epoch).sample(
+            DATA, 12
+        )
+
+
 def alone(loader, **options):
     return Job(lambda _: loader, size=1, **options)
 
