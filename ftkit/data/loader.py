@@ -23,6 +23,36 @@ from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
 
+_ORDER = (
+    "this loader chooses the samples itself; use `shuffle` and `seed`, or index the dataset through a Subset"
+)
+_PLACE = "the samples are assigned to the replicas that are alive in each step; leave it out"
+
+_TORCH_OPTIONS: dict[str, tuple[object, str]] = {
+    "drop_last": (
+        False,
+        "batches continue across epochs, so only the last batch of the whole run can be short; leave it out",
+    ),
+    "sampler": (None, _ORDER),
+    "batch_sampler": (None, _ORDER),
+    "generator": (None, "all replicas must shuffle alike; pass `seed`"),
+    "persistent_workers": (True, "the workers serve all epochs; call `close()` to restart them"),
+    "in_order": (True, "each step needs the samples that were assigned to it; leave it out"),
+    "pin_memory_device": ("", "memory is pinned for the current accelerator; leave it out"),
+    "num_replicas": (None, _PLACE),
+    "rank": (None, _PLACE),
+}
+"""For each option of torch that cannot be chosen here: its only accepted value, and the reason."""
+
+
+def _check_torch_options(owner: str, options: dict[str, object]) -> None:
+    for name, value in options.items():
+        if name not in _TORCH_OPTIONS:
+            raise TypeError(f"{owner}() got an unexpected keyword argument {name!r}")
+        accepted, reason = _TORCH_OPTIONS[name]
+        if value != accepted:
+            raise ConfigError(f"ftkit.{owner} does not support {name}={value!r:.60}: {reason}")
+
 
 class MicroBatches:
     """The batches of one step, each loaded when its turn comes; `len()` says how many they are.
@@ -113,6 +143,8 @@ class DataLoader:
         name: tells several loaders of one job apart.
         accumulate: batches per replica and step, whose gradients are summed up before they are averaged.
         global_batch_size: samples of all replicas together in each step.
+        torch_options: the other options of torch's DataLoader and DistributedSampler. A value that describes
+            what this loader does anyway is accepted, and any other value raises `ConfigError`.
     """
 
     _gives_up = True
@@ -140,7 +172,9 @@ class DataLoader:
         name: str = "data",
         accumulate: int | None = None,
         global_batch_size: int | None = None,
+        **torch_options: object,
     ) -> None:
+        _check_torch_options(type(self).__name__, torch_options)
         if isinstance(dataset, IterableDataset):
             raise ConfigError(
                 "an IterableDataset has no indices, so its samples cannot be dealt out exactly once; "
@@ -232,14 +266,14 @@ class DataLoader:
         """Return how many iterations a loop over all epochs has; over one, when they never end.
 
         That is with the replicas of the running step. Before the first nobody knows them, and it is with
-        `min_replicas`: the same number on all, as a schedule of learning rates needs it. With
+        `expected_replicas`: the same number on all, as a schedule of learning rates needs it. With
         `global_batch_size` it does not depend on them.
         """
         return -(-(self._stream.total or self._stream.length) // self._per_batch())
 
     def _per_batch(self) -> int:
         """Return how many samples all replicas take in a step."""
-        replicas = len(self._engine.step_members()) or self._manager.settings.min_replicas
+        replicas = len(self._engine.step_members()) or self._manager.settings.planned_replicas
         takes = self._cursor.takes if isinstance(self._cursor, Cursor) else self._group_takes
         return self._global_batch_size or takes * replicas
 

@@ -283,8 +283,6 @@ class Stream:
         self.length = length
         self.shuffle = shuffle
         self.seed = seed
-        self.adopts_seed = False
-        """Whether the order is that of a checkpoint, or of the others, if the script has another seed now."""
         self.total = None if epochs is None else epochs * length
         self._permutation = lru_cache(maxsize=2)(self._permute)  # a global batch may touch two data epochs
 
@@ -316,9 +314,6 @@ class Stream:
         """Return the place that a state says, if it is one in this stream; messages call that `name`."""
         if not isinstance(state, dict) or not isinstance(state.get("position"), int):
             raise JobMismatch(f"the state of {name!r} is not a place in a stream: {state!r:.200}")
-        if self.adopts_seed and isinstance(state.get("seed"), int):
-            self.seed = state["seed"]
-            self._permutation.cache_clear()
         for key, mine in (("length", self.length), ("shuffle", self.shuffle), ("seed", self.seed)):
             if state.get(key) != mine:
                 raise JobMismatch(

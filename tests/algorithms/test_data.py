@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import signal
 import subprocess
@@ -211,6 +212,35 @@ def test_datasets_without_indices_are_refused() -> None:
 
     with pytest.raises(ConfigError, match="exactly once"):
         DataLoader(World(1).members[0], Endless(), 2)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("kind", [DataLoader, DistributedSampler])
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"drop_last": True},
+        {"sampler": [0]},
+        {"generator": torch.Generator()},
+        {"num_replicas": 2},
+        {"rank": 0},
+    ],
+    ids=lambda option: next(iter(option)),
+)
+def test_an_unsupported_option_of_torch_is_refused_by_name(kind, option):
+    with pytest.raises(ConfigError, match=f"does not support {next(iter(option))}="):
+        kind(World(1).members[0], Squares(4), **option)
+
+
+def test_an_option_of_torch_that_changes_nothing_is_accepted_and_an_unknown_one_is_not():
+    assert len(DataLoader(World(1).members[0], Squares(4), drop_last=False, persistent_workers=True)) == 4
+    with pytest.raises(TypeError, match="drop_lats"):
+        DataLoader(World(1).members[0], Squares(4), drop_lats=True)
+
+
+def test_the_length_before_the_first_step_follows_the_expected_replicas():
+    (manager,) = World(1).members
+    manager.settings = dataclasses.replace(manager.settings, expected_replicas=4)
+    assert len(DataLoader(manager, Squares(40), 2)) == 5
 
 
 KILLED = """
