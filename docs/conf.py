@@ -14,6 +14,7 @@ MENU = """
 :hidden:
 docs/first-hour
 docs/first-script
+docs/porting
 docs/lightning
 docs/transformers
 docs/torchft

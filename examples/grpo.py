@@ -1,0 +1,61 @@
+"""Train a policy with GRPO, in a nested loop that replicas may leave and join. `# ftkit` marks the port.
+
+ftkit launch --groups 2 -- examples/grpo.py
+
+The task is to answer a digit with the next digit. Each round samples answers from a frozen copy of the
+policy, and then makes several updates on them. docs/porting.md explains the loop.
+"""
+
+import copy
+
+import torch
+from torch import nn
+from torch.distributions import Categorical
+
+import ftkit  # ftkit
+
+ROUNDS, UPDATES = 10, 4
+DIGITS, PROMPTS, ANSWERS, CLIP = 10, 32, 8, 0.2
+
+model = nn.Sequential(nn.Embedding(DIGITS, 32), nn.Tanh(), nn.Linear(32, DIGITS))
+old_policy = copy.deepcopy(model).requires_grad_(False)
+adam = torch.optim.Adam(model.parameters(), lr=0.03)
+
+
+def roll_out() -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Sample a group of answers to each prompt, and compare the rewards within each group."""
+    prompts = torch.randint(DIGITS, (PROMPTS,))
+    distribution = Categorical(logits=old_policy(prompts))
+    answers = distribution.sample((ANSWERS,))
+    rewards = (answers == (prompts + 1) % DIGITS).float()
+    advantages = (rewards - rewards.mean(0)) / (rewards.std(0) + 1e-4)
+    return prompts, answers, distribution.log_prob(answers), advantages
+
+
+with ftkit.Manager(state={"model": model, "old_policy": old_policy, "adam": adam}) as manager:  # ftkit
+    policy = ftkit.DistributedDataParallel(manager, model)  # ftkit
+    optimizer = ftkit.Optimizer(manager, adam)  # ftkit
+
+    def continues_before(end: int) -> bool:  # ftkit
+        """Begin a step unless `end` steps are committed; beginning it may heal this replica past `end`."""
+        return manager.current_step() < end and manager.start_step() < end  # ftkit
+
+    while continues_before(ROUNDS * UPDATES):  # ftkit
+        number, update = divmod(manager.current_step(), UPDATES)  # ftkit
+        if update == 0:  # A replica that joins later in the round has received the frozen copy.
+            old_policy.load_state_dict(model.state_dict())
+        manager.seed(number)  # ftkit
+        prompts, answers, old_log_probs, advantages = roll_out()
+
+        while continues_before((number + 1) * UPDATES):  # ftkit
+            optimizer.zero_grad()
+            ratio = (Categorical(logits=policy(prompts)).log_prob(answers) - old_log_probs).exp()
+            clipped = ratio.clamp(1 - CLIP, 1 + CLIP)
+            (-torch.min(ratio * advantages, clipped * advantages).mean()).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+
+        digits = torch.arange(DIGITS)
+        accuracy = (model(digits).argmax(1) == (digits + 1) % DIGITS).float().mean()
+        if manager.is_checkpoint_writer():  # ftkit
+            print(f"round {number}: accuracy {accuracy:.2f}")
