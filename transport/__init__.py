@@ -1,12 +1,14 @@
 """Stream safetensors shards peer to peer.
 
-`HTTPTransport` publishes the live state of a process and fetches that of others; `encode` and `decode`
-turn a state into a safetensors file and back. This package imports nothing of `ftkit`.
+`HTTPTransport` publishes the live state of a process and fetches the state of its peers. `encode` and
+`decode` convert a state to a safetensors file and back. This package does not import `ftkit`.
 
-    state/     how a state becomes bytes, and bytes a state
-    source/    serving one's own
-    joiner/    fetching that of others
-    http.py    both, over HTTP; pg.py: over send and receive on a process group; near.py: on one machine
+    state/     converts a state to bytes and back
+    source/    serves this process's state
+    joiner/    fetches a state from peers
+    http.py    serves and fetches over HTTP
+    pg.py      uses send and receive on a process group instead
+    near.py    reads the memory of a source on the same host
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ _HOMES = {
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    # Lazily, so that the errors can be imported without torch.
+    # Import lazily, so that the exceptions can be imported without torch.
     value = getattr(importlib.import_module(f"transport.{_HOMES.get(name, 'errors')}"), name)
     globals()[name] = value
     return value

@@ -1,4 +1,4 @@
-"""`python -m transport`."""
+"""Run the command line of `python -m transport`."""
 
 from transport.cli import main
 

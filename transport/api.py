@@ -1,7 +1,7 @@
-"""What every transport offers: publish a state, fetch a state.
+"""Define the interface of a transport, which publishes and fetches states.
 
-Knows nothing of sockets, and nothing of who decides which peer is a source or what a version means: a
-version is an opaque string that names one state, and all sources of a fetch hold the same bits.
+A process that publishes a state is a source, and a process that fetches it is a joiner. A version is an
+opaque string that names one state. The caller chooses the sources, and all of them must hold identical data.
 """
 
 from __future__ import annotations
@@ -13,35 +13,35 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceProgress:
-    """What one source has done in a fetch."""
+    """The progress of one source in a fetch."""
 
     address: str
     bytes_received: int
     rate: float
-    """Bytes per second of late, over all connections; since the beginning, at the end."""
+    """The recent rate over all connections in bytes per second; in the final report, the overall rate."""
     state: str
-    """What it did last, in words."""
+    """A description of the source's last activity."""
     failed: bool = False
     joiner: bool = False
-    """It is itself fetching the state, and serves what it has."""
+    """Whether this source is itself fetching the state, and serves the part that it has."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """How far a fetch has come."""
+    """The progress of a fetch."""
 
     version: str
     bytes_done: int
-    """Bytes in place and verified."""
+    """The number of bytes that are in place and verified."""
     bytes_total: int
     num_sources: int
-    """Sources that have not failed."""
+    """The number of sources that have not failed."""
     elapsed_s: float
-    """Since a source had something to give."""
+    """The seconds since the first source published the state."""
     bytes_kept: int = 0
-    """Of those done, the bytes that were here before, and are not fetched."""
+    """The part of `bytes_done` that was already present and did not have to be fetched."""
     rate: float = 0.0
-    """Bytes received per second of late; since the beginning, at the end."""
+    """The recent rate in bytes per second; in the final report, the overall rate."""
     sources: tuple[SourceProgress, ...] = ()
 
 
@@ -50,7 +50,7 @@ class Transport(Protocol):
 
     @property
     def address(self) -> str:
-        """Return the name under which others find this transport as a source."""
+        """The address at which peers reach this transport as a source."""
         ...
 
     def publish(self, version: str, state: object) -> None:
@@ -58,7 +58,7 @@ class Transport(Protocol):
         ...
 
     def withdraw(self) -> None:
-        """Stop serving; return once nobody reads the live memory any more. Idempotent."""
+        """Stop serving, and return when no peer reads the live memory any more. Idempotent."""
         ...
 
     def fetch(
@@ -72,27 +72,27 @@ class Transport(Protocol):
         joiners: Sequence[str] = (),
         reuse: bool = False,
     ) -> object:
-        """Receive a state in place into the tensors of `into` and return the whole state.
+        """Receive a state in place into the tensors of `into`, and return the whole state.
 
-        Names, shapes and dtypes are compared with `into` before anything is written. Tensors that
-        `into` lacks (optimizer state not yet created) are allocated. After an error the tensors of
-        `into` may be partly overwritten, except after `StateMismatch`.
+        Names, shapes and dtypes are compared with `into` before anything is written. Tensors that `into`
+        lacks, such as optimizer state that has not been created yet, are allocated. After any error except
+        `StateMismatch`, the tensors of `into` may be partly overwritten.
 
-        `joiners` are the addresses of all that fetch this version at the same time, this one among them, in
-        an order that is the same for all. They serve each other what they have verified, so that the sources
-        send each byte about once; after the fetch this goes on, from the memory of `into`, until `withdraw`.
-
-        With `reuse`, chunks that `into` holds already are found by their checksums and not fetched.
+        `joiners` lists the addresses of all processes that fetch this version at the same time, including
+        this one, in the same order everywhere. The joiners serve verified chunks to each other, so the
+        sources send each byte about once. After the fetch, a joiner keeps serving from the memory of `into`
+        until `withdraw`. With `reuse`, chunks that `into` already holds are recognized by their checksums and
+        are not fetched.
         """
         ...
 
     def abort(self, version: str = "") -> None:
-        """Make a fetch in flight in another thread fail at once with `TransportAborted`.
+        """Make a fetch that runs in another thread fail immediately with `TransportAborted`.
 
-        With `version`, only one of that version; should it begin later, it fails then.
+        With `version`, abort only a fetch of that version, even if it starts after this call.
         """
         ...
 
     def close(self) -> None:
-        """Withdraw, abort and free all sockets and threads."""
+        """Stop serving, abort running fetches, and release all sockets and threads."""
         ...

@@ -1,4 +1,4 @@
-"""Show a person how far a fetch has come: a bar on a terminal, a line now and then elsewhere."""
+"""Show the progress of a fetch as a bar on a terminal, or as periodic lines in a log."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Final, TextIO
 from transport.api import Progress
 
 LINE_S: Final = 5.0
-"""Between two lines where there is no terminal."""
+"""The seconds between two lines when the output is not a terminal."""
 
 
 def megabytes(count: float) -> str:
-    """Return a number of bytes for people."""
+    """Format a number of bytes with a suitable unit."""
     for unit in ("B", "KiB", "MiB"):
         if count < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -22,7 +22,7 @@ def megabytes(count: float) -> str:
 
 
 class Bar:
-    """Writes to a stream what `Progress` says; a context manager, so that the line is ended."""
+    """A progress display that writes to a stream. Leaving its context ends the last line."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream, self._tty = stream, stream.isatty()
@@ -30,7 +30,7 @@ class Bar:
         self._width = 0
 
     def __call__(self, progress: Progress) -> None:
-        """Show it, if it is time."""
+        """Show the progress, unless it was shown a moment ago."""
         done = progress.bytes_done == progress.bytes_total
         now = time.monotonic()
         if now < self._next and not (done and self._tty):
@@ -52,7 +52,7 @@ class Bar:
         self._stream.flush()
 
     def text(self, progress: Progress) -> str:
-        """Return the figures: share, bytes, rate, time left, sources."""
+        """Return the percentage, bytes, rate, remaining time and number of sources as one line."""
         left = progress.bytes_total - progress.bytes_done
         share = 100 * progress.bytes_done // max(1, progress.bytes_total) if left else 100
         parts = [f"{share:3d} %", f"{megabytes(progress.bytes_done)} of {megabytes(progress.bytes_total)}"]

@@ -1,6 +1,6 @@
-"""`python -m transport`: serve a safetensors file, fetch one from all who serve it.
+"""Implement `python -m transport`, which serves a safetensors file or fetches it from several sources.
 
-Decides flags, words and exit codes only; see `state/files.py` and `joiner/download.py` for the work.
+This module defines flags, messages and exit codes. `state/files.py` and `joiner/download.py` do the work.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ examples:
   python -m transport serve model.safetensors --listen 10.0.0.5:4242 --token-file secret
   python -m transport fetch http://10.0.0.5:4242 http://10.0.0.6:4242 -o model.safetensors --token-file secret
 
-The token is that of --token-file, else that of the variable TRANSPORT_TOKEN, else `serve` makes one.
+The token comes from --token-file or from the variable TRANSPORT_TOKEN. Otherwise `serve` generates it.
 """
 
 
@@ -42,7 +42,7 @@ def build_parser() -> argparse.ArgumentParser:
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(
         prog="python -m transport",
-        description="Move safetensors files between processes: verified, from many sources at once.",
+        description="Copy safetensors files between hosts, from several sources at once and with checksums.",
         epilog=EXAMPLES,
         formatter_class=raw,
     )
@@ -50,24 +50,28 @@ def build_parser() -> argparse.ArgumentParser:
     serve = commands.add_parser(
         "serve", help="serve a file until Ctrl-C", epilog=EXAMPLES, formatter_class=raw
     )
-    serve.add_argument("file", type=Path, help="a safetensors file; it must not change meanwhile")
+    serve.add_argument("file", type=Path, help="a safetensors file; do not modify it while serving")
     serve.add_argument(
-        "--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="one address; port 0: a free one"
+        "--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="the address; port 0 picks a free port"
     )
-    serve.add_argument("--advertise", metavar="HOST", help="the name by which others reach this machine")
-    serve.add_argument("--version", metavar="NAME", help="what it is fetched as (default: the file's name)")
+    serve.add_argument("--advertise", metavar="HOST", help="the host name that clients use for this host")
+    serve.add_argument("--version", metavar="NAME", help="the version name (default: the file's name)")
     fetch = commands.add_parser("fetch", help="fetch a file", epilog=EXAMPLES, formatter_class=raw)
     fetch.add_argument(
-        "url", nargs="+", metavar="URL", help="a source; several share the work, and stand in for each other"
+        "url", nargs="+", metavar="URL", help="a source; several sources share the load and tolerate failures"
     )
-    fetch.add_argument("-o", "--output", type=Path, required=True, metavar="FILE", help="where to put it")
-    fetch.add_argument("--version", metavar="NAME", help="what to fetch (default: what is served)")
-    fetch.add_argument("--streams", type=int, default=4, help="connections in all (default 4)")
+    fetch.add_argument("-o", "--output", type=Path, required=True, metavar="FILE", help="the output file")
+    fetch.add_argument("--version", metavar="NAME", help="the version to fetch (default: the served one)")
+    fetch.add_argument("--streams", type=int, default=4, help="total number of connections (default 4)")
     fetch.add_argument(
-        "--timeout", type=float, default=3600.0, metavar="S", help="longest time in all, in seconds"
+        "--timeout",
+        type=float,
+        default=3600.0,
+        metavar="S",
+        help="time limit for the whole fetch, in seconds",
     )
     for each in (serve, fetch):
-        each.add_argument("--token-file", metavar="FILE", help="file that holds the token; -: standard input")
+        each.add_argument("--token-file", metavar="FILE", help="file with the token, or - for standard input")
         each.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     return parser
 
@@ -89,11 +93,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 class _Usage(Exception):
-    """The flags make no sense."""
+    """The command line arguments are invalid."""
 
 
 def _token(args: argparse.Namespace) -> str:
-    """Return the token that was given, else an empty string."""
+    """Return the token that the user has given, or an empty string."""
     if args.token_file is None:
         token = os.environ.get(VARIABLE, "")
     elif args.token_file == "-":
@@ -109,7 +113,7 @@ def _token(args: argparse.Namespace) -> str:
 
 
 def _serve(args: argparse.Namespace) -> int:
-    from transport.http import HTTPTransport  # not above: torch takes a second, --help must not
+    from transport.http import HTTPTransport  # imported late, so that --help does not wait for torch
 
     host, colon, port = args.listen.rpartition(":")
     host = host.strip("[]")
@@ -139,7 +143,7 @@ def _serve(args: argparse.Namespace) -> int:
 
 @contextmanager
 def _on_signals(act: Callable[[], None]) -> Iterator[None]:
-    """Call this for SIGINT and SIGTERM, and leave the process as it was: it may be more than this command."""
+    """Call `act` on SIGINT and SIGTERM, and restore the previous handlers afterwards."""
     before = {number: signal.signal(number, lambda *_: act()) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield

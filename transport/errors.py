@@ -1,6 +1,6 @@
-"""Every error that `transport` raises, in one tree.
+"""Define the exceptions that `transport` raises.
 
-A message says what happened, at which peer or at which path of the state, and what to do about it.
+Each message says what happened, at which peer or path in the state, and what to do about it.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ class TransportAborted(TransportError):
 
 
 class TransportTimeout(TransportError, TimeoutError):
-    """The fetch did not end within its deadline; the message says what each source was doing."""
+    """The fetch exceeded its deadline; the message says what each source was doing."""
 
 
 class UnsupportedState(TransportError, TypeError):
-    """The state holds something that has no encoding; the message names its path."""
+    """The state contains a value that cannot be encoded; the message names its path."""
 
     def __init__(self, path: str, why: str) -> None:
         super().__init__(f"state at {path or '<root>'!s}: {why}")
@@ -29,11 +29,11 @@ class UnsupportedState(TransportError, TypeError):
 
 
 class MalformedState(TransportError, ValueError):
-    """What a peer or a file says about a state contradicts itself or exceeds a limit."""
+    """The description of a state, from a peer or a file, is inconsistent or exceeds a limit."""
 
 
 class StateMismatch(TransportError):
-    """The state to receive does not fit into the one given; the message names the first difference."""
+    """The incoming state does not match the destination; the message names the first difference."""
 
     def __init__(self, path: str, why: str) -> None:
         super().__init__(f"state at {path or '<root>'!s}: {why}")
@@ -41,7 +41,7 @@ class StateMismatch(TransportError):
 
 
 class SourceError(TransportError):
-    """No source could serve the state; `sources` says of each what it did."""
+    """No source could serve the state; `sources` maps each source to its failure."""
 
     def __init__(self, message: str, sources: Mapping[str, str] | None = None) -> None:
         super().__init__(message)
@@ -49,10 +49,10 @@ class SourceError(TransportError):
 
 
 class VersionMismatch(SourceError):
-    """A source serves another version than the one asked for, or another layout of it."""
+    """A source serves a different version than the requested one, or a different layout of that version."""
 
     latest = ""
-    """The version that it serves."""
+    """The version that the source serves."""
 
 
 class TokenRefused(SourceError):
@@ -60,8 +60,8 @@ class TokenRefused(SourceError):
 
 
 class ChecksumError(SourceError):
-    """What a source sent differs from its checksum."""
+    """Data from a source does not match its checksum."""
 
 
 class ProtocolError(SourceError):
-    """A source sent something that is not a valid answer."""
+    """A source sent an invalid response."""

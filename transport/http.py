@@ -1,6 +1,6 @@
-"""The HTTP transport: a server for the state that this process publishes, and fetches from others.
+"""Serve this process's published state over HTTP, and fetch states from peers.
 
-Wires `source/` and `joiner/` together; decides only defaults.
+This module connects `source/` and `joiner/`, and defines their defaults.
 """
 
 from __future__ import annotations
@@ -38,25 +38,25 @@ _WILDCARDS = ("", "0.0.0.0", "::")
 
 
 class HTTPTransport(DeprecatedHTTPNames):
-    """Serve and fetch states over HTTP/1.1; see `api.Transport` for the methods.
+    """Serve and fetch states over HTTP/1.1; see `Transport` for the methods.
 
     Args:
-        token: the secret that all members share; it goes with every request. A callable is asked each
-            time, for a secret that is known only later: until then (empty) every request is refused.
-        bind, port: where to listen; port 0 takes a free one.
-        advertise: the host name or `host:port` by which others reach this process, if it is not `bind`.
-        streams: connections of one fetch, spread over its sources (at least one to each); to a source on
-            this machine no more than there are cores.
-        chunk_bytes: bytes per checksum.
-        stall_s: silence after which a source's extent is given to others.
-        min_rate: bytes per second; of a source that sends fewer, the log warns. 0 for never.
-        linger_s: how long after `withdraw` the rest of the state goes on being served, from a copy, to
-            those who are fetching it; 0 for not at all, and no copy.
-        same_host: hand memory over to, and take it from, processes of this user on this machine, instead
-            of sending its bytes through the network stack; see `near.py`. Not with TLS.
-        drain_s: without `linger_s`, how long `withdraw` lets answers in flight go on before it cuts them
-            off.
-        server_ssl, client_ssl: contexts for TLS; with `server_ssl` the address begins with `https`.
+        token: the shared secret, which is sent with every request. For a secret that is known only later,
+            pass a callable; all requests are refused while it returns an empty string.
+        bind, port: the address to listen on; port 0 picks a free port.
+        advertise: the host name or `host:port` at which peers reach this process, if it differs from `bind`.
+        streams: the number of connections of one fetch, spread over its sources. Each source gets at least
+            one connection, and a source on this host gets at most one per core.
+        chunk_bytes: the number of bytes per checksum.
+        stall_s: the seconds without data after which a source's byte range is reassigned to other sources.
+        min_rate: the rate in bytes per second below which a warning names a source as slow; 0 disables it.
+        linger_s: the seconds after `withdraw` during which running fetches are still served, from a copy of
+            the data that they lack. With 0, no copy is made.
+        same_host: whether processes of the same user on this host read each other's memory directly instead
+            of using the network stack. This is not used with TLS.
+        drain_s: without `linger_s`, the seconds that `withdraw` waits for running responses before it closes
+            their connections.
+        server_ssl, client_ssl: TLS contexts; with `server_ssl` the address begins with `https`.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             raise ValueError("streams and stall_s must be positive, drain_s and linger_s not negative")
         if advertise is None and bind in _WILDCARDS:
             raise ValueError(
-                f"when bound to {bind!r}, say with `advertise` by which host name others reach it"
+                f"when bound to {bind!r}, set `advertise` to the host name at which peers reach it"
             )
         self._token: Callable[[], str] = (lambda: token) if isinstance(token, str) else token
         self._chunk_bytes, self._drain_s, self._linger_s = chunk_bytes, drain_s, linger_s
@@ -94,13 +94,13 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._same_host = same_host
         self._board = Board()
         self._spare: torch.Tensor | None = None
-        """Memory of a snapshot, for the next one."""
+        """The buffer of the last snapshot, which the next snapshot reuses."""
         self.sender: Sender | None = None
-        """What sends publications over a process group, to those who ask for it."""
+        """The function that sends a published state over a process group when a joiner requests that."""
         self._lock = threading.Lock()
         self._fetches: set[Fetch | ShardedFetch] = set()
         self._unwanted = ""
-        """The version that was aborted last, which may not have begun to arrive."""
+        """The version that was aborted last; its fetch may not have started yet."""
         self._closed = False
         self._pool = ThreadPool()
         self._server = Server(
@@ -118,23 +118,23 @@ class HTTPTransport(DeprecatedHTTPNames):
 
     @property
     def address(self) -> str:
-        """Return the URL under which others find this transport as a source."""
+        """The URL at which peers reach this transport as a source."""
         return self._address
 
     def publish(self, version: str, state: object, *, snapshot: bool = False) -> None:
         """Serve the memory of the state's live tensors, without a copy, until `withdraw`.
 
-        With `snapshot` a copy is made first, in memory that is used again for later ones; then the tensors
-        may change at once.
+        With `snapshot`, serve a copy instead, so that the tensors may change immediately. Later snapshots
+        reuse its buffer.
         """
         self._check_open()
         self.withdraw()
         self._put(encode(state, version=version, chunk_bytes=self._chunk_bytes), snapshot=snapshot)
 
     def publish_file(self, version: str, path: str | Path) -> None:
-        """Serve the tensors of a safetensors file from its pages until `withdraw`.
+        """Serve the tensors of a memory-mapped safetensors file until `withdraw`.
 
-        The file must not change meanwhile. `state.safetensors` is then this very file, byte for byte.
+        The file must not change in the meantime. The route `state.safetensors` returns it byte for byte.
         """
         self._check_open()
         self.withdraw()
@@ -142,7 +142,7 @@ class HTTPTransport(DeprecatedHTTPNames):
 
     def _put(self, encoded: Encoded, *, snapshot: bool = False) -> None:
         for device in encoded.devices:
-            wait_for_device(device)  # what is queued on them belongs to the state
+            wait_for_device(device)  # queued kernels may still write to the state
         memory = Memory(encoded.views, on_cpu=encoded.on_cpu)
         if snapshot:
             spare, self._spare = self._spare, None
@@ -150,15 +150,15 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._board.put(Publication(encoded.manifest, memory, sender=self.sender))
 
     def withdraw(self, *, keep: bool = True) -> None:
-        """Stop serving; return once nobody reads the live memory any more. Idempotent.
+        """Stop serving, and return when no peer reads the live memory any more. Idempotent.
 
-        Nobody waits for a slow joiner: what is still owed to one is copied, and served from there; without
-        `keep` it is cut off.
+        The data that a slow joiner still lacks is copied and served from the copy, so this does not wait for
+        the joiner. With `keep=False`, the joiner is disconnected instead.
         """
         self._withdraw(whole=True, keep=keep)
 
     def _withdraw(self, *, whole: bool, keep: bool = True) -> None:
-        """Withdraw what was published, if `whole`, and what a fetch has verified."""
+        """Stop serving the chunks that a fetch has verified and, if `whole`, the published state too."""
         for publication in self._board.retire(whole=whole):
             may_linger = keep and self._linger_s > 0 and not self._closed and publication.whole
             if publication.withdraw(self._drain_s, keep=may_linger):
@@ -179,10 +179,10 @@ class HTTPTransport(DeprecatedHTTPNames):
         joiners: Sequence[str] = (),
         reuse: bool = False,
     ) -> object:
-        """Receive a state in place into the tensors of `into` and return the whole state.
+        """Receive a state in place into the tensors of `into`, and return the whole state.
 
-        A source that has published nothing yet is waited for; one that serves another version is not.
-        With `joiners`, what has been received is served to them until `withdraw`, unless an error is raised.
+        The fetch waits for a source that has not published yet, but not for a source that serves another
+        version. With `joiners`, a successful fetch keeps serving its data to them until `withdraw`.
         """
         fetch = Fetch(
             sources,
@@ -197,7 +197,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             serve=self._board.put,
         )
         if joiners:
-            self._withdraw(whole=False)  # of the fetch before
+            self._withdraw(whole=False)  # stop serving the chunks of the previous fetch
         try:
             return self._run(fetch)
         except BaseException:
@@ -214,11 +214,11 @@ class HTTPTransport(DeprecatedHTTPNames):
         deadline_s: float,
         progress: Callable[[Progress], None] | None = None,
     ) -> object:
-        """Receive the part of a sharded state that `into` holds, wherever it lies.
+        """Receive the part of a sharded state that `into` holds, from whichever shards contain it.
 
-        `shards` are the sources of each shard, one list for each rank of a source's group. DTensors (FSDP2)
-        may be distributed in another way here than there, or not at all: only the bytes that are needed here
-        are fetched, straight into their place where they are one run of it. DTensors must exist in `into`.
+        `shards` has one list of sources for each rank of the source groups. DTensors (FSDP2) may be sharded
+        differently here than at the sources, or not at all. Only the bytes that this rank needs are fetched,
+        directly into place where they are contiguous. DTensors must already exist in `into`.
         """
         fetch = ShardedFetch(
             shards,
@@ -227,7 +227,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             self._settings(progress),
             deadline_s=deadline_s,
             progress=progress,
-            prefer=zlib.crc32(self._address.encode()),  # ranks have different ones
+            prefer=zlib.crc32(self._address.encode()),  # spreads the ranks over the sources
         )
         return self._run(fetch)
 
@@ -257,9 +257,9 @@ class HTTPTransport(DeprecatedHTTPNames):
                 self._fetches.discard(fetch)
 
     def abort(self, version: str = "") -> None:
-        """Make a fetch in flight in another thread fail at once with `TransportAborted`.
+        """Make a fetch that runs in another thread fail immediately with `TransportAborted`.
 
-        With `version`, only one of that version; should it begin later, it fails then.
+        With `version`, abort only a fetch of that version, even if it starts after this call.
         """
         with self._lock:
             self._unwanted = version
@@ -268,7 +268,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             fetch.abort(_aborted(fetch.version))
 
     def close(self) -> None:
-        """Withdraw, abort and free all sockets and threads. Idempotent."""
+        """Stop serving, abort running fetches, and release all sockets and threads. Idempotent."""
         with self._lock:
             if self._closed:
                 return

@@ -1,9 +1,9 @@
-"""Between processes on one machine: say where memory is instead of sending what is in it.
+"""Let a joiner read a source's memory directly when both run on the same host.
 
-A joiner asks for that with each range. A source that is called from its own machine answers with the places
-of the bytes in its memory, and the joiner reads them there (`process_vm_readv`), as the kernel allows among
-processes of one user: each byte is copied once, into its place. The memory stays as it is until the joiner
-says that it is done, by an empty line, or the connection ends. Knows no versions and no chunks.
+The joiner offers this with each range request. A local source responds with the addresses of the bytes
+instead of the bytes. The joiner reads them with `process_vm_readv`, which the kernel allows between processes
+of one user, so each byte is copied only once. The source keeps the memory unchanged until the joiner sends an
+empty line or the connection closes.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from transport import wire
 from transport.joiner.link import Garbled, Link, Lost, Reply
 
 MEMORY: Final = "x-memory"
-"""Header of a request: a place will do. Of an answer: it is one."""
+"""The HTTP header by which a request accepts memory addresses, and a response announces them."""
 DONE: Final = b"\r\n"
 MAX_PLACE: Final = 1 << 20
 _IOV: Final = 1024
 _PROBE: Final = np.frombuffer(bytearray(os.urandom(16)), np.uint8)
-"""Read by a joiner to make sure that it reads the memory of the process that it talks to."""
+"""Random bytes that a joiner reads to verify that it accesses the memory of the right process."""
 
 Piece = tuple[int, int]
 """An address and a number of bytes."""
 
 
 def place_of(views: Iterable[memoryview]) -> bytes | None:
-    """Describe some memory of this process; None if that takes too many words."""
+    """Describe memory of this process as JSON, or return None if the description is too long."""
     pieces = [_piece(view) for view in views]
     place = {"pid": os.getpid(), "pieces": pieces, "probe": [*_piece(_PROBE.data), _PROBE.tobytes().hex()]}
     raw = json.dumps(place).encode()
@@ -63,7 +63,7 @@ _readv: Final = _process_vm_readv()
 
 
 def read_process(pid: int, into: Sequence[memoryview], pieces: Sequence[Piece]) -> int:
-    """Copy memory of another process into views, until one of both is at its end; return how many bytes."""
+    """Copy another process's memory into `into` until either side is exhausted; return the byte count."""
     if _readv is None:
         raise OSError("this system has no process_vm_readv")
     local, remote = _vectors([_piece(view) for view in into]), _vectors(pieces)
@@ -79,7 +79,7 @@ def _vectors(pieces: Sequence[Piece]) -> ctypes.Array[_Vector]:
 
 
 def rest_of(pieces: Sequence[Piece], nbytes: int) -> list[Piece]:
-    """Return the pieces without their first bytes."""
+    """Return the pieces without their first `nbytes` bytes."""
     for index, (address, length) in enumerate(pieces):
         if nbytes < length:
             return [(address + nbytes, length - nbytes), *pieces[index + 1 :]]
@@ -88,48 +88,48 @@ def rest_of(pieces: Sequence[Piece], nbytes: int) -> list[Piece]:
 
 
 class NearLink(Link):
-    """A link that reads the memory of a source on this machine, as far as it may, and talks to any other."""
+    """A link that reads a local source's memory where permitted, and otherwise uses the socket."""
 
     _asks = True
     _pid = 0
     _pieces: Sequence[Piece] = ()
-    """What is still to be read there."""
+    """The parts of the source's memory that remain to be read."""
 
     def request(self, method: str, path: str, headers: dict[str, str], *, patience_s: float = 0.0) -> Reply:
-        """Send a request; what is to be read may then come from memory."""
+        """Send a request, and accept memory addresses in place of the response body."""
         if not self._asks or "Range" not in headers:
             return super().request(method, path, headers, patience_s=patience_s)
         reply = super().request(method, path, headers | {MEMORY: "1"}, patience_s=patience_s)
         if MEMORY not in reply.headers:
-            self._asks = reply.status != 206  # it sends the bytes, as it will again
+            self._asks = reply.status != 206  # this source sends bytes, so stop asking for addresses
             return reply
         try:
             place = json.loads(self.read_body(reply, MAX_PLACE))
             self._pid, (address, length, expected) = int(place["pid"]), place["probe"]
             pieces = [(int(at), int(n)) for at, n in place["pieces"] if n]
         except (ValueError, LookupError, TypeError, RecursionError) as error:
-            raise Garbled(f"it does not say where its memory is: {error}") from error
+            raise Garbled(f"the source sent invalid memory addresses: {error}") from error
         found = bytearray(16)
-        with contextlib.suppress(OSError):  # not allowed to, or a process of another namespace
+        with contextlib.suppress(OSError):  # no permission, or the source is in another pid namespace
             read_process(self._pid, [memoryview(found)], [(address, length)])
         if found.hex() != expected:
-            self._asks = False  # have the bytes sent
+            self._asks = False  # fall back to the socket
             self._send_done()
             return self.request(method, path, headers, patience_s=patience_s)
         self._pieces = pieces
         return Reply(reply.status, reply.headers, sum(n for _, n in pieces))
 
     def read_into(self, views: Sequence[memoryview]) -> int:
-        """Receive into the views, in order; return how many bytes came (at least one)."""
+        """Receive at least one byte into the views, in order, and return the number of bytes."""
         if not self._pieces:
             return super().read_into(views)
         try:
             n = read_process(self._pid, views[:_IOV], self._pieces[:_IOV])
         except OSError as error:
-            raise Lost(f"its memory cannot be read: {error}") from error
+            raise Lost(f"the source's memory cannot be read: {error}") from error
         if n == 0 or self._sock is None or wire.is_gone(self._sock):
-            # It may have changed the memory since it closed the connection, but not before.
-            raise Lost("it took back its memory in the middle of an answer")
+            # The source may modify its memory once it has closed the connection, so discard this read.
+            raise Lost("the source withdrew its memory during a response")
         self._pieces = rest_of(self._pieces, n)
         if not self._pieces:
             self._send_done()
@@ -143,6 +143,6 @@ class NearLink(Link):
             raise Lost(f"the connection broke: {error}") from error
 
     def close(self) -> None:
-        """End the connection, if there is one; the link can be used again."""
+        """Close the connection if it is open; the link can be used again."""
         super().close()
         self._pieces = ()

@@ -1,19 +1,18 @@
-"""Who may connect, and how: what ftkit's servers and clients have in common below their messages.
+"""Provide the sockets, framing and authentication that ftkit's servers and clients share.
 
-A server listens where it was told to, and nowhere else. Who connects is a stranger until it has proved that
-it knows the server's token, and then the server proves the same to it: by HMAC-SHA256 over fresh nonces of
-both. The token itself never travels.
+A server listens only on the address that it is given. Client and server each prove that they know the token,
+with HMAC-SHA256 over fresh nonces of both sides. The token itself is never sent.
 
     server   nonce
-    caller   nonce, proof, hello       the hello says who it is; the proof covers it, too
+    caller   nonce, proof, hello       the hello identifies the caller, and the proof covers it
     server   proof
 
-Each of these lines is a frame, as is all that follows: a length of four bytes, big endian, and that many
-bytes. Strangers are few at a time (the one that has been there longest goes), have little time, and what
-they announce is bounded before it is read. Only the state itself travels over HTTP instead, whose every
-request shows the token (`source/server.py`); it takes from here how to listen, accept, dial and cut.
+Every message is a frame: a big-endian length of four bytes, followed by that many bytes. The server limits
+unauthenticated connections ("strangers") in number, lifetime and frame size, and closes the oldest one when
+there are too many. The state itself is sent over HTTP, where every request carries the token
+(`source/server.py`); that server uses only the socket helpers of this module.
 
-Knows no message and no error of ftkit, and imports nothing but the standard library: the keeper needs it.
+This module imports only the standard library, because the keeper uses it.
 """
 
 from __future__ import annotations
@@ -42,25 +41,25 @@ GREETING_S = 10.0
 _LENGTH: Final = struct.Struct("!I")
 _NONCE: Final = 32
 _PROVEN: Final = _NONCE + 32
-"""Where the hello begins, behind the caller's nonce and its proof."""
+"""The offset of the hello, after the caller's nonce and proof."""
 _SLICE_S: Final = 0.02
 _SEND_S: Final = 10.0
-"""A peer that takes nothing for so long must not hold up the sender any longer."""
+"""The seconds after which a send fails if the peer accepts no data."""
 BAD_MESSAGE: Final = (OSError, ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
-"""What the messages of others may lead to: it costs them their connection."""
+"""The exceptions that an invalid message may cause. The server then closes that connection."""
 
 Sock = TypeVar("Sock", bound=socket.socket)
 
 
 class Refused(ConnectionError):
-    """The other side failed to prove that it knows the token, or sent what is no frame."""
+    """The peer failed to prove that it knows the token, or sent an invalid frame."""
 
 
 _private: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def private(sock: Sock) -> Sock:
-    """Have forked children close this socket: a DataLoader worker that outlives us would hide our end."""
+    """Close this socket in forked children, since a surviving DataLoader worker would hide our exit."""
     _private.add(sock)
     return sock
 
@@ -75,7 +74,7 @@ os.register_at_fork(after_in_child=_close_in_child)
 
 
 def listen(host: str, port: int = 0) -> socket.socket:
-    """Listen on this address only; without a port on any that is free. The socket does not block."""
+    """Return a non-blocking socket that listens on this address; port 0 picks a free port."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `::` means all addresses
     sock = socket.create_server((host, port), family=family, backlog=512, dualstack_ipv6=both)
@@ -84,29 +83,30 @@ def listen(host: str, port: int = 0) -> socket.socket:
 
 
 def accept(listener: socket.socket) -> socket.socket | None:
-    """Accept a connection; None if it is gone again, or there is no room for it."""
+    """Accept a connection, or return None if it has already closed or resources are exhausted."""
     try:
         return private(listener.accept()[0])
     except (BlockingIOError, ConnectionError):
         pass
     except OSError as error:
-        # Out of descriptors or memory: others must end before more can begin.
+        # The process is out of descriptors or memory, so wait for other connections to close.
         logger.warning("cannot accept a connection: %s", error)
         time.sleep(0.05)
     return None
 
 
 def dial(host: str, port: int, *, deadline: float, check: Callable[[], None] | None = None) -> socket.socket:
-    """Connect until `deadline` (monotonic time); `check` is called often meanwhile and may raise.
+    """Connect before the monotonic time `deadline`, calling `check` regularly; `check` may raise.
 
-    Raises OSError; TimeoutError when there is no answer.
+    Raises OSError if the connection fails, and TimeoutError if the host does not respond.
     """
-    problem = OSError("its name has no address")
+    problem = OSError("the host name does not resolve to an address")
     begun = time.monotonic()
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    deadline += time.monotonic() - begun  # a slow name server takes nothing from the time to connect
+    deadline += time.monotonic() - begun  # name resolution does not count against the deadline
     for left, (family, kind, protocol, _, address) in zip(range(len(found), 0, -1), found, strict=True):
-        until = deadline - (deadline - time.monotonic()) * (left - 1) / left  # time for the other addresses
+        # leave time for the other addresses
+        until = deadline - (deadline - time.monotonic()) * (left - 1) / left
         sock = private(socket.socket(family, kind, protocol))
         try:
             sock.setblocking(False)
@@ -137,19 +137,20 @@ def _wait(sock: socket.socket, event: int, deadline: float, check: Callable[[], 
         if check is not None:
             check()
         if time.monotonic() >= deadline:
-            raise TimeoutError("it does not answer")
+            raise TimeoutError("the peer does not answer")
 
 
 def set_options(sock: socket.socket, lost_s: int = 60) -> None:
-    """Send small messages at once; find out after `lost_s` that the machine at the other end is gone."""
+    """Disable Nagle's algorithm, and detect within `lost_s` seconds that the remote host is gone."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if sock.family == socket.AF_UNIX:
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    with suppress(OSError):  # gone already
-        if sock.getpeername()[0] == sock.getsockname()[0]:  # this machine is there, though a busy process
-            return  # may read nothing for longer than that
-    # The last holds while something that was sent is not acknowledged: nobody asks for signs of life then.
+    with suppress(OSError):  # the connection has already closed
+        # A local host cannot vanish, but a busy local process may read nothing for longer than `lost_s`.
+        if sock.getpeername()[0] == sock.getsockname()[0]:
+            return
+    # USER_TIMEOUT applies while data is unacknowledged, because TCP sends no keep-alive probes then.
     limits = {"KEEPIDLE": lost_s // 5, "KEEPINTVL": lost_s // 5, "KEEPCNT": 4, "USER_TIMEOUT": lost_s * 1000}
     for name, value in limits.items():
         if hasattr(socket, f"TCP_{name}"):
@@ -157,7 +158,7 @@ def set_options(sock: socket.socket, lost_s: int = 60) -> None:
 
 
 def set_timeouts(sock: socket.socket, *, recv_s: float | None = None, send_s: float | None = None) -> None:
-    """Let each receive, or send, on a blocking socket wait at most this long; the kernel keeps the time."""
+    """Set the kernel's receive and send timeouts of a blocking socket."""
     for option, seconds in ((socket.SO_RCVTIMEO, recv_s), (socket.SO_SNDTIMEO, send_s)):
         if seconds is not None:
             limit = struct.pack("@ll", *divmod(max(1, int(seconds * 1e6)), 1_000_000))
@@ -165,21 +166,21 @@ def set_timeouts(sock: socket.socket, *, recv_s: float | None = None, send_s: fl
 
 
 def cut(sock: socket.socket) -> None:
-    """End a connection now; a thread that is sending or receiving on it wakes up with an error or EOF."""
+    """Shut a connection down, so that a thread that is blocked on it gets an error or EOF."""
     with suppress(OSError):
-        # Past any TLS layer, which is not to be used by two threads at once.
+        # Bypass any TLS layer, which two threads must not use at once.
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
 def frame(body: bytes) -> bytes:
-    """Return a message as it travels."""
+    """Return a message with its length prefix."""
     if len(body) > MAX_FRAME:
         raise Refused(f"a message of {len(body)} bytes is longer than the {MAX_FRAME} allowed")
     return _LENGTH.pack(len(body)) + body
 
 
 def take_frame(inbox: bytearray, limit: int) -> bytes | None:
-    """Take the first message out of what has come; None while it is not whole."""
+    """Remove and return the first message in the buffer, or None if it is incomplete."""
     if len(inbox) < _LENGTH.size:
         return None
     (length,) = _LENGTH.unpack_from(inbox)
@@ -194,35 +195,36 @@ def take_frame(inbox: bytearray, limit: int) -> bytes | None:
 
 
 def prove(token: bytes, side: str, nonces: bytes, hello: bytes) -> bytes:
-    """Return the proof that one side knows the token; good for one connection and one hello."""
-    # The side keeps a proof from being sent back as one's own.
+    """Return one side's proof that it knows the token, valid for one connection and one hello."""
+    # Including the side prevents a peer from reflecting a proof.
     return hmac.digest(token, f"ftkit 2|{side}|".encode() + nonces + hello, "sha256")
 
 
 class Connection:
-    """One's own connection to a `Server`. `send` and `cut` may be called from any thread, `recv` by one."""
+    """A client's connection to a `Server`. `send` and `cut` are thread-safe; only one thread may `recv`."""
 
     def __init__(self, sock: socket.socket) -> None:
-        """Take a connected socket; see `connect`."""
+        """Wrap a connected socket; see `connect`."""
         self.sock = sock
         self._inbox = bytearray()
         self._sending = threading.Lock()
         set_timeouts(sock, send_s=_SEND_S)
 
     def send(self, body: bytes) -> None:
-        """Send a message; raise OSError when that fails, and end the connection."""
+        """Send a message; if that fails, shut the connection down and raise OSError."""
         whole = frame(body)
         try:
             with self._sending:
                 self.sock.sendall(whole)
-        except OSError:  # part of it may be out, so that nothing sensible can follow
+        except OSError:  # a partial frame may have been sent, so the stream is unusable
             cut(self.sock)
             raise
 
     def recv(self, deadline: float | None = None, check: Callable[[], None] | None = None) -> bytes:
         """Return the next message.
 
-        Raises TimeoutError at the deadline (what has come by then is kept), another OSError at the end.
+        Raises TimeoutError at the deadline, keeping any partial message, and another OSError if the
+        connection closes.
         """
         while (body := take_frame(self._inbox, MAX_FRAME)) is None:
             try:
@@ -237,7 +239,7 @@ class Connection:
         return body
 
     def close(self) -> None:
-        """End the connection; who waits for a message gets an error."""
+        """Close the connection; a thread that waits for a message gets an error."""
         cut(self.sock)
         self.sock.close()
 
@@ -252,7 +254,7 @@ def connect(
     check: Callable[[], None] | None = None,
     lost_s: int = 60,
 ) -> Connection:
-    """Dial a `Server` and let both sides prove that they know the token; see `dial` and `set_options`."""
+    """Connect to a `Server` and authenticate both sides; see `dial` and `set_options` for the arguments."""
     connection = Connection(dial(host, port, deadline=deadline, check=check))
     try:
         set_options(connection.sock, lost_s)
@@ -261,9 +263,11 @@ def connect(
         try:
             proof = connection.recv(deadline, check)
         except ConnectionError:
-            raise Refused("it hung up: its token is another, or it has just ended") from None
+            raise Refused(
+                "the server closed the connection: its token differs, or it has just exited"
+            ) from None
         if not hmac.compare_digest(proof, prove(token, "server", nonces, hello)):
-            raise Refused("it does not know the token")
+            raise Refused("the server does not know the token")
     except BaseException:
         connection.close()
         raise
@@ -271,23 +275,23 @@ def connect(
 
 
 class Peer:
-    """Who has connected to a `Server`."""
+    """A client that has connected to a `Server`."""
 
     def __init__(self, server: Server, sock: socket.socket, until: float) -> None:
-        """Begin as a stranger, which has to prove itself `until` then (monotonic time)."""
+        """Start unauthenticated; the client must authenticate before the monotonic time `until`."""
         self.sock, self.until = sock, until
         self.nonce, self.limit = os.urandom(_NONCE), MAX_GREETING
         self.inbox, self.outbox = bytearray(), bytearray()
         self._server = server
 
     def send(self, body: bytes) -> None:
-        """Send a message soon, from any thread; never waits, and says nothing if the connection is gone."""
+        """Queue a message from any thread without blocking; it is dropped if the connection has closed."""
         with self._server.lock:
             self.outbox += frame(body)
             self._server.flush(self)
 
     def close(self, timeout_s: float = 0.0) -> None:
-        """Hang up, from any thread, once all is sent or `timeout_s` have passed."""
+        """Shut the connection down from any thread, once all data is sent or `timeout_s` has passed."""
         with self._server.lock:
             self._server.lock.wait_for(lambda: not self.outbox, timeout_s)
         cut(self.sock)
@@ -298,10 +302,11 @@ def _ignore(peer: Peer, what: object) -> None:
 
 
 class Server:
-    """Serves those who know its token, on a thread of its own after `start`, else on that which calls `turn`.
+    """A server for clients that know its token. It runs in its own thread after `start`, or in `turn`.
 
-    There it calls `joined` with a peer and its hello, `heard` with a peer and its message, and `left` with a
-    peer and why its connection has ended. If one of the first two raises (`BAD_MESSAGE`), it hangs up.
+    On that thread it calls `joined` with a new peer and its hello, `heard` with a peer and a message, and
+    `left` with a peer and the reason why its connection closed. If `joined` or `heard` raises one of
+    `BAD_MESSAGE`, the server closes that connection.
     """
 
     def __init__(
@@ -315,18 +320,18 @@ class Server:
         left: Callable[[Peer, str], None] = _ignore,
         lost_s: int = 60,
     ) -> None:
-        """Listen; raises OSError if that cannot be. For `lost_s` see `set_options`."""
+        """Listen on the address, or raise OSError. See `set_options` for `lost_s`."""
         self._token = token
         self._joined, self._heard, self._left = joined, heard, left
         self._lost_s = lost_s
         self._listener = listen(host, port)
         self.port = int(self._listener.getsockname()[1])
         self.lock = threading.Condition()
-        """Held while outboxes or sockets change; told when an outbox is empty."""
+        """Guards the outboxes and sockets, and is notified when an outbox becomes empty."""
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._strangers: dict[Peer, None] = {}
-        """The oldest first."""
+        """The unauthenticated peers, oldest first."""
         self._thread: threading.Thread | None = None
         self._closed = False
 
@@ -336,7 +341,7 @@ class Server:
         self._thread.start()
 
     def close(self) -> None:
-        """Leave the port, and hang up on everybody."""
+        """Stop listening, and close all connections."""
         if self._closed:
             return
         self._closed = True
@@ -347,23 +352,23 @@ class Server:
             self._thread.join(5.0)
 
     def turn(self, timeout_s: float | None) -> None:
-        """Serve everybody who has something to say; wait for the first of them, at most `timeout_s`."""
+        """Wait up to `timeout_s` for activity, then serve all sockets that are ready."""
         for key, events in self._selector.select(timeout_s):
             if key.data is not None:
                 self._attend(key.data, events)
             elif not self._closed:
                 self._accept()
         while self._strangers and (oldest := next(iter(self._strangers))).until <= time.monotonic():
-            self._hang_up(oldest, "it has not proved itself in time")
+            self._hang_up(oldest, "the client did not authenticate in time")
 
     def take(self, peer: Peer) -> socket.socket:
-        """Give a peer's connection away, and serve it no more."""
+        """Stop serving a peer, and return its socket to the caller."""
         with self.lock:
             self._selector.unregister(peer.sock)
         return peer.sock
 
     def flush(self, peer: Peer) -> None:
-        """Send what the connection takes now; with the lock held."""
+        """Send as much of a peer's outbox as the socket accepts; the caller holds the lock."""
         if peer.sock.fileno() < 0:
             return
         try:
@@ -372,7 +377,7 @@ class Server:
         except BlockingIOError:
             pass
         except OSError:
-            peer.outbox.clear()  # the end of the connection will be read in a moment
+            peer.outbox.clear()  # the next read reports that the connection has closed
         if not peer.outbox:
             self.lock.notify_all()
         events = selectors.EVENT_READ | (selectors.EVENT_WRITE if peer.outbox else 0)
@@ -396,17 +401,17 @@ class Server:
         if sock is None:
             return
         sock.setblocking(False)
-        with suppress(OSError):  # gone already, as reading will show
+        with suppress(OSError):  # the next read reports a connection that has already closed
             set_options(sock, self._lost_s)
         if len(self._strangers) >= MOST_STRANGERS:
-            self._hang_up(next(iter(self._strangers)), "others came, and it had not proved itself")
+            self._hang_up(next(iter(self._strangers)), "too many unauthenticated connections")
         peer = Peer(self, sock, time.monotonic() + GREETING_S)
         self._strangers[peer] = None
         self._selector.register(sock, selectors.EVENT_READ, peer)
         peer.send(peer.nonce)
 
     def _attend(self, peer: Peer, events: int) -> None:
-        if peer.sock.fileno() < 0:  # hung up on a moment ago
+        if peer.sock.fileno() < 0:  # the server has just closed this connection
             return
         try:
             if events & selectors.EVENT_WRITE:
@@ -429,7 +434,7 @@ class Server:
         nonces, hello = peer.nonce + body[:_NONCE], body[_PROVEN:]
         proof = prove(self._token, "caller", nonces, hello)
         if not hmac.compare_digest(body[_NONCE:_PROVEN], proof):
-            raise Refused("its token is not ours")
+            raise Refused("the client's token is wrong")
         del self._strangers[peer]
         peer.limit = MAX_FRAME
         peer.send(prove(self._token, "server", nonces, hello))
@@ -443,6 +448,6 @@ class Server:
             self.lock.notify_all()
         if peer in self._strangers:
             del self._strangers[peer]
-            logger.info("a connection was turned away: %s", why)
+            logger.info("rejected a connection: %s", why)
         else:
             self._left(peer, why)

@@ -1,15 +1,15 @@
-"""A whole state by send and receive on a `torch.distributed` process group, in place of HTTP answers.
+"""Transfer a whole state with send and receive on a `torch.distributed` process group instead of HTTP.
 
-The joiner asks one source over HTTP to send its state there. Large tensors go from place to place, small ones
-are copied, to share a message. No checksum is made of these bytes: like gradients, which travel over the same
-kind of group, they are trusted to TCP. So they come from one source alone, since others may hold other bits;
-and only memory that the source kept as it was until the last byte counts.
+The joiner asks one source over HTTP to send its state over the group. Large tensors are sent in place, and
+small tensors are copied so that they share a message. Like gradients, these bytes have no checksum and rely
+on TCP. They therefore come from a single source, since other sources may have diverged, and they are accepted
+only if the source kept its memory unchanged until the last byte.
 
-What the group does not deliver comes over HTTP, verified; so does what is only a part of a state, what lies
-on a device, and what a source on this machine can hand over (`near.py`). Nothing is pickled.
+Whatever the group does not deliver is fetched over HTTP with checksums. So are partial states, tensors on a
+device, and states that a source on this host can share directly (`near.py`). Nothing is pickled.
 
-The group is the caller's. An operation on it that failed, or for which nobody waits any more, could still
-write into memory: then the group is aborted.
+The caller owns the group. It is aborted when an operation fails or is abandoned, because that operation could
+otherwise still write into memory.
 """
 
 from __future__ import annotations
@@ -45,20 +45,20 @@ from transport.state.manifest import Manifest
 logger = logging.getLogger(__name__)
 
 LARGE: Final = 1 << 20
-"""Bytes from which on a tensor has messages of its own."""
+"""The size in bytes from which a tensor is sent in messages of its own."""
 SHARED: Final = 2 << 20
-"""Bytes of the smaller ones that go together."""
+"""The size in bytes of a message that several small tensors share."""
 MESSAGE: Final = 16 << 20
-"""Of a large tensor, at most."""
+"""The maximum size in bytes of a message with part of a large tensor."""
 UNDER_WAY: Final = 4
-"""Messages at a time: the next must be there when one ends, and copies take memory."""
+"""The number of messages in flight: enough to keep the group busy, but few because copies use memory."""
 MAX_STATES: Final = 1 << 10
-"""That one member may receive at once; each has tags of its own."""
+"""The number of states that one member may receive at once; each state has its own range of tags."""
 TAGS: Final = 1 << 20
 
 
 class Peers(Protocol):
-    """What is used of a process group."""
+    """The methods of a process group that this module uses."""
 
     def send(self, tensors: list[torch.Tensor], to: int, tag: int, /) -> Work:
         """Begin to send a tensor."""
@@ -68,13 +68,13 @@ class Peers(Protocol):
 
 
 class Group:
-    """A process group, and this process's place in it. All methods may be called from any thread.
+    """A process group and this process's rank in it. All methods are thread-safe.
 
     Args:
-        name: equal at all its members, and new for each new group.
-        abort: makes all that is under way on the group fail, and returns when nothing can write into
-            memory any more. Without it that takes up to `timeout_s`.
-        timeout_s: the longest wait for one message.
+        name: a name that is the same on all members and unique to this group.
+        abort: a function that fails all pending operations on the group, and returns when none of them can
+            write into memory any more. Without it, aborting takes up to `timeout_s`.
+        timeout_s: the time limit for one message.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Group:
         self.name, self.rank, self.size = name, rank, size
         self.peers, self.timeout_s = peers, timeout_s
         self.ended = False
-        """It is used no more."""
+        """Whether the group has been aborted and must not be used any more."""
         self._abort = abort
         self._lock = threading.Lock()
         self._states = count()
@@ -106,20 +106,20 @@ class Group:
         abort: Callable[[], None] | None = None,
         timeout_s: float = 30.0,
     ) -> Group:
-        """Use a process group of torch; its tensors are on the CPU."""
+        """Wrap a torch process group that sends CPU tensors."""
         return cls(group, name, rank=group.rank(), size=group.size(), abort=abort, timeout_s=timeout_s)
 
     def new_tag(self) -> int:
         """Return the first tag for the messages of a state."""
         return next(self._states) % MAX_STATES * TAGS
 
-    def cut(self, why: str = "nobody waits for a message any more") -> None:
-        """Use the group no more, and let all that is under way on it fail."""
+    def cut(self, why: str = "a pending message was abandoned") -> None:
+        """Stop using the group, and make all its pending operations fail."""
         with self._lock:
             ended, self.ended = self.ended, True
         if ended:
             return
-        logger.warning("process group %s is given up, the rest goes over HTTP: %s", self.name, why)
+        logger.warning("aborting process group %s; the rest of the state uses HTTP: %s", self.name, why)
         if self._abort is not None:
             self._abort()
 
@@ -131,9 +131,10 @@ class Group:
         tensors: Iterable[torch.Tensor],
         deadline: float = float("inf"),
     ) -> Generator[torch.Tensor, None, None]:
-        """Send tensors to another member, or receive them, a few at a time; yield each once that is done.
+        """Send or receive tensors, a few at a time, and yield each tensor when it is complete.
 
-        If one fails or takes too long, or the caller wants no more, the group ends; `Lost` says why.
+        If an operation fails or times out, the group is aborted and `Lost` is raised. The group is also
+        aborted if the caller stops iterating.
         """
         under_way: deque[tuple[Work, torch.Tensor]] = deque()
 
@@ -141,9 +142,9 @@ class Group:
             work, tensor = under_way[0]
             left = max(0.001, deadline - time.monotonic())
             if not work.wait(timedelta(seconds=min(self.timeout_s, left))):
-                raise TimeoutError("it was not done in time")
+                raise TimeoutError("the message timed out")
             if self.ended:
-                raise ConnectionError("the group is used no more")
+                raise ConnectionError("the process group was aborted")
             under_way.popleft()
             return tensor
 
@@ -154,9 +155,9 @@ class Group:
                     yield wait()
             while under_way:
                 yield wait()
-        except BaseException as error:  # of whatever kind the group's are
-            self.cut(str(error) or "nobody waits for a message any more")
-            for work, _ in under_way:  # it fails, too, and then uses no memory any more
+        except BaseException as error:  # backends raise different exception types
+            self.cut(str(error) or "a pending message was abandoned")
+            for work, _ in under_way:  # wait until these have failed too and no longer use their memory
                 with contextlib.suppress(Exception):
                     work.wait(timedelta(seconds=self.timeout_s))
             if not isinstance(error, Exception):
@@ -165,7 +166,7 @@ class Group:
 
 
 class DistributedTransport(WrappingTransport, HTTPTransport):
-    """An `HTTPTransport` that receives whole states over a process group, if the source is in it, too."""
+    """An `HTTPTransport` that receives whole states over a process group that it shares with the source."""
 
     _group: Group | None = None
 
@@ -186,9 +187,9 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         return settings if self._group is None else replace(settings, stream=partial(self._take, self._group))
 
     def _take(self, group: Group, context: FetchContext) -> Generator[int, None, None]:
-        """Receive the whole state from the reference; yield the bytes of each message that has come.
+        """Receive the whole state from the reference source, and yield the size of each message.
 
-        That is nothing if the source does not send it there, or is better asked for its memory.
+        Yield nothing if the source cannot use the group, or if its memory can be read directly.
         """
         manifest, _, destination = context.work
         assert context.reference is not None
@@ -204,9 +205,9 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
                 reply = ask(link, context.version, what, {"If-Match": f'"{manifest.etag}"'})
                 answer = checked_body(link, reply, SMALL_BODY)
                 if answer and not (answer.isdigit() and int(answer) < group.size):
-                    raise Garbled("it does not say which member of the process group it is")
+                    raise Garbled("the source reported an invalid rank in the process group")
             except (Lost, Garbled, Over, wire.Stalled) as error:
-                group.cut(f"a source may be sending what nobody waits for: {error!r}")
+                group.cut(f"a source may be sending an abandoned state: {error!r}")
                 raise
             if not answer:
                 return
@@ -223,17 +224,17 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
             context.drop_link(link)
 
     def _send(self, publication: Publication, name: str, to: int, tag: int) -> int | None:
-        """Begin to send a whole state to a member of the group; return our rank, None if that cannot be."""
+        """Start sending a whole state to a group member; return our rank, or None if that is impossible."""
         group = self._group
         if group is None or group.ended or name != group.name or to == group.rank:
             return None
         if not (0 <= to < group.size and 0 <= tag < MAX_STATES * TAGS and publication.memory.on_cpu):
             return None
-        # Before it is asked what it has: it may be exchanged for a copy of what others are owed.
+        # Read this before calling `has`, because `withdraw` may replace it with a partial copy.
         source = publication.memory
         if not publication.has(0, publication.manifest.size):
             return None
-        lasting = ExitStack()  # until it is sent
+        lasting = ExitStack()  # held until the state has been sent
         memory = lasting.enter_context(source.reading(group.cut))
 
         def work() -> None:
@@ -255,7 +256,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
 
 
 def messages(manifest: Manifest) -> Iterator[tuple[int, int]]:
-    """Yield from which byte of the state to which each message goes; both sides find the same."""
+    """Yield the byte range of each message; sender and receiver compute the same ranges."""
     start = 0
     for block in manifest.blocks:
         end = block.offset + block.nbytes
@@ -272,7 +273,7 @@ def messages(manifest: Manifest) -> Iterator[tuple[int, int]]:
 
 
 def _seal() -> torch.Tensor:
-    """Return the last message: it is sent if the memory was as published until all else had been sent."""
+    """Return the final message, which confirms that the source's memory has stayed unchanged."""
     return torch.zeros(1, dtype=torch.uint8, device="cpu")
 
 
@@ -281,23 +282,23 @@ def _tensor(view: memoryview) -> torch.Tensor:
 
 
 def _place(views: Sequence[memoryview]) -> torch.Tensor:
-    """Return where to receive a message: its place if that is in one piece."""
+    """Return the buffer for a message: its destination if that is contiguous, otherwise a temporary."""
     if len(views) == 1:
         return _tensor(views[0])
     return torch.empty(sum(map(len, views)), dtype=torch.uint8, device="cpu")
 
 
 def _spread(received: torch.Tensor, views: Sequence[memoryview]) -> None:
-    """Copy a message that several tensors share to their places."""
+    """Copy a message that several tensors share to their destinations."""
     at = 0
     for view in views if len(views) > 1 else ():
-        # Not by torch: it would divide so little among threads, which come late on a busy machine.
+        # torch would split this small copy among threads, which start late on a busy host.
         np.copyto(np.frombuffer(view, np.uint8), received.numpy()[at : at + len(view)])
         at += len(view)
 
 
 def _gather(views: Iterable[memoryview]) -> torch.Tensor:
-    """Return a message: the memory itself if it is in one piece, else a copy."""
+    """Return a message as a tensor, which is a copy only if the memory is not contiguous."""
     first, *others = views
     if not others:
         return _tensor(first)

@@ -1,10 +1,10 @@
-"""Threads that wait for work, so that beginning a piece of work does not wait for a thread.
+"""Keep idle daemon threads, so that a task starts without waiting for a new thread.
 
-`Thread.start` returns once the thread runs: on busy processors after a millisecond, when everybody else has
-had a turn. A thread that is there already is just woken. It knows nothing of the work.
+`Thread.start` returns only when the thread runs, which takes about a millisecond on a busy CPU. Waking an
+idle thread does not block the caller.
 
-Those of `concurrent.futures` would not do: at its end the interpreter waits for them before it calls what
-`atexit` knows, a `Manager` that would end them, for example.
+`concurrent.futures` is not suitable: at exit, the interpreter joins its threads before it runs the `atexit`
+handlers, such as the one of a `Manager`, that would stop their work.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from types import TracebackType
 from typing import Final
 
 MAX_IDLE: Final = 6
-"""Threads that wait for the next piece of work; those above end with theirs."""
+"""The maximum number of idle threads. Additional threads exit when their task is done."""
 IDLE: Final = "idle"
 
 
 class Task:
-    """A piece of work that is under way or has ended."""
+    """A task that is running or has finished."""
 
     def __init__(self, work: Callable[[], object], name: str) -> None:
         self.name = name
@@ -30,25 +30,25 @@ class Task:
         self._ended = threading.Event()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait for its end; say whether it has ended."""
+        """Wait for the task, and return whether it has finished."""
         return self._ended.wait(timeout_s)
 
     def run(self) -> None:
-        """Do it, here; an exception goes to `threading.excepthook`, as of any thread."""
+        """Run the task on the calling thread; an exception reaches `threading.excepthook` as usual."""
         work, self._work = self._work, None
         assert work is not None, "done once"
         try:
             work()
         finally:
-            del work  # what it refers to is free once it is said to have ended
+            del work  # release the task's references before it is reported as finished
             self._ended.set()
 
 
 class ThreadPool:
-    """Begins pieces of work side by side, each on a daemon thread; a context manager."""
+    """A pool that runs each task on its own daemon thread; also a context manager."""
 
     def __init__(self) -> None:
-        """Without a thread so far."""
+        """Create an empty pool."""
         self._lock = threading.Lock()
         self._idle: list[_Thread] = []
         self._pid = os.getpid()
@@ -63,14 +63,14 @@ class ThreadPool:
         self.close()
 
     def start(self, work: Callable[[], object], name: str) -> Task:
-        """Begin a piece of work; `name` is that of its thread meanwhile.
+        """Start a task, and give its thread the name `name` while it runs.
 
         Raises:
-            RuntimeError: there is no thread for it, and none can be started.
+            RuntimeError: no thread is idle, and a new thread cannot be started.
         """
         task = Task(work, name)
         with self._lock:
-            if self._pid != os.getpid():  # a forked child: the threads are the parent's
+            if self._pid != os.getpid():  # a forked child does not inherit the parent's threads
                 self._idle.clear()
                 self._pid = os.getpid()
             thread = self._idle.pop() if self._idle else None
@@ -81,7 +81,7 @@ class ThreadPool:
         return task
 
     def _back(self, thread: _Thread) -> bool:
-        """Take a thread back that has ended its work; say whether it is to wait for more."""
+        """Take back a thread that has finished its task, and return whether it should wait for another."""
         with self._lock:
             if self._closed or len(self._idle) >= MAX_IDLE:
                 return False
@@ -89,7 +89,7 @@ class ThreadPool:
             return True
 
     def close(self) -> None:
-        """Let the idle threads end, and the others after their work."""
+        """Stop the idle threads; busy threads exit after their task."""
         with self._lock:
             self._closed = True
             idle, self._idle = self._idle, []

@@ -1,7 +1,7 @@
-"""The bytes of HTTP/1.1 heads, and how much is moved at once between a socket and memory.
+"""Parse and format HTTP/1.1 headers, and move bytes between sockets and memory.
 
-Knows neither routes nor states. Sockets stay blocking, with time limits kept by the kernel (`net.py`): one
-system call then moves a whole extent between the socket and the tensors' memory, without a copy in between.
+Sockets stay blocking, with timeouts that the kernel enforces (`net.py`). A single system call can therefore
+move a whole byte range between a socket and the tensors' memory, without an intermediate copy.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ class BadHead(ValueError):
 
 
 class Stalled(Exception):
-    """The peer neither took nor sent a byte for too long."""
+    """The peer has neither sent nor accepted any data for too long."""
 
 
 def parse_head(raw: bytes) -> tuple[str, dict[str, str]]:
-    """Split a head (without the empty line) into its first line and its headers, names in lower case."""
+    """Split an HTTP head, without its empty line, into the first line and headers with lowercase names."""
     lines = raw.decode("latin-1").split("\r\n")
     headers: dict[str, str] = {}
     for line in lines[1:]:
@@ -43,27 +43,27 @@ def parse_head(raw: bytes) -> tuple[str, dict[str, str]]:
 
 
 def format_head(first: str, headers: dict[str, str]) -> bytes:
-    """Return a head with the empty line that ends it."""
+    """Return an HTTP head, including the empty line that terminates it."""
     return "\r\n".join([first, *(f"{k}: {v}" for k, v in headers.items()), "", ""]).encode("latin-1")
 
 
 def is_local(sock: socket.socket) -> bool:
-    """Say whether the peer is on this machine."""
+    """Return whether the peer is on this host."""
     return sock.family == socket.AF_UNIX or sock.getpeername()[0] == sock.getsockname()[0]
 
 
 def set_local_options(sock: socket.socket) -> None:
-    """Do what is good for a sender whose peer is on this machine."""
-    # Little enough for the caches of the processor; between machines it would be too little.
+    """Tune a socket for sending to a peer on this host."""
+    # This buffer fits into the CPU caches. It would be too small between hosts.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOCAL_BUFFER)
     if sock.family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(OSError):
-            # There is nothing to be congested, and the simplest rule has no pacing and no timers.
+            # Loopback has no congestion, and Reno avoids pacing and timers.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
 
 
 def send_some(sock: socket.socket, views: Sequence[memoryview]) -> int:
-    """Send what the peer takes within the socket's send timeout; return how many bytes that was."""
+    """Send what the peer accepts within the socket's send timeout, and return the number of bytes."""
     try:
         return sock.sendmsg(views)
     except TIMED_OUT:
@@ -71,7 +71,7 @@ def send_some(sock: socket.socket, views: Sequence[memoryview]) -> int:
 
 
 def send_all(sock: socket.socket, data: bytes | memoryview, stall_s: float) -> None:
-    """Send all of it; raise `Stalled` when the peer takes nothing for that long."""
+    """Send all of `data`; raise `Stalled` if the peer accepts nothing for `stall_s` seconds."""
     view = memoryview(data)
     while view:
         try:
@@ -81,7 +81,7 @@ def send_all(sock: socket.socket, data: bytes | memoryview, stall_s: float) -> N
 
 
 def wait_writable(sock: socket.socket, timeout_s: float) -> None:
-    """Wait until a socket takes bytes again; raise `Stalled` after `timeout_s`."""
+    """Wait until a socket is writable; raise `Stalled` after `timeout_s`."""
     poll = select.poll()
     poll.register(sock, select.POLLOUT)
     if not poll.poll(timeout_s * 1000):
@@ -89,7 +89,7 @@ def wait_writable(sock: socket.socket, timeout_s: float) -> None:
 
 
 def is_gone(sock: socket.socket) -> bool:
-    """Say whether the peer has closed a connection."""
+    """Return whether the peer has closed the connection."""
     poll = select.poll()
     poll.register(sock, _RDHUP)
     try:
@@ -108,9 +108,9 @@ def advance(views: Sequence[memoryview], n: int) -> list[memoryview]:
 
 
 def recv_views(sock: socket.socket, views: Sequence[memoryview]) -> int:
-    """Receive into the views, all of them if the bytes come in time; return how many came, 0 at EOF.
+    """Fill the views as far as data arrives in time, and return the number of bytes (0 at EOF).
 
-    Raises one of `TIMED_OUT` when none came within the receive timeout.
+    Raises one of `TIMED_OUT` if nothing arrives within the receive timeout.
     """
     if isinstance(sock, ssl.SSLSocket):
         return sock.recv_into(views[0])

@@ -132,7 +132,7 @@ def test_who_does_not_know_the_token_takes_no_place_and_reads_nothing() -> None:
     """Prefixes can be guessed; who joins may publish the address that the members then connect to."""
     with RendezvousStore() as store:
         for address in (without_token(store.address), without_token(store.address) + "#" + "0" * 32):
-            with pytest.raises(GroupError, match="hung up"):
+            with pytest.raises(GroupError, match="its token differs"):
                 meet_as(address, "epoch/1", 0, 2)
         links = [meet(store, "epoch/1", rank, 2) for rank in range(2)]
         assert all(link.wait_all(time.monotonic() + 10) for link in links)
