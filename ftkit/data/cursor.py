@@ -1,12 +1,12 @@
-"""Move a replicated place through a stream of samples: forward on commit, and only then.
+"""Advance a replicated position in a stream of samples when a step commits, and only then.
 
-The place is part of the state that a healing member receives. It follows from the state before, from who
-began the step and who committed it, which all members see alike. It knows nothing of datasets, workers or
-tensors; the arithmetic is in `stream`.
+The position is part of the state that a healing member receives. It follows from the previous position and
+from the members that began and committed the step, which are the same on all members. This module does not
+depend on datasets, workers or tensors; `stream` has the arithmetic.
 
-A script may leave a batch out, on one replica only. The others wait for its gradient then, so the step is
-given up, and all repeat it. What nobody is to train on must be known to all: they tell each other in the
-first step of each epoch, since a step that is given up ends one.
+A script may leave out a batch on one replica only. The peers then wait for that replica's gradient, so the
+step is aborted and all members repeat it. All members must know which samples are skipped permanently. An
+aborted step ends the quorum, so they exchange those samples in the first step of each quorum.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from ftkit.manager import Manager, engine_of
 logger = logging.getLogger(__name__)
 
 _TRIES = 3
-"""How often a replica gets a batch that it does not train on, before that is left out."""
+"""How often a replica may get a batch without training on it before the batch is skipped."""
 
 _SEVERAL, _ONE = 1, 2
-"""How many batches a replica takes in a step."""
+"""Whether a replica takes several batches or one batch in a step."""
 
 _ANY = 2**20
-"""How many batches of a step may go without a backward pass while nobody knows the script."""
+"""How many batches of a step may lack a backward pass while the script's behavior is still unknown."""
 
 _ALL_AT_ONCE = _ANY - 1
-"""The same where all batches of a step have one pass together."""
+"""The corresponding value for a script that runs one backward pass for all batches of a step."""
 
 _LENGTH_BITS = 20
-"""Members tell each other a span as one number: its start, and in the lowest bits its length."""
+"""Members exchange a span as one integer: its start, followed by its length in this many low bits."""
 
 
 class Cursor:
-    """The place of a job in its stream, equal on all replicas at the start of each step.
+    """The position of a job in its stream, which is equal on all replicas at the start of each step.
 
-    `group_rank` and `group_world_size` other than 0 and 1 make the ranks of a replica group split the
-    group's batch among them. `name` tells several streams of one job apart.
+    With a `group_world_size` above 1, the ranks of a replica group split the group's batch. `name`
+    distinguishes the streams of one job.
 
-    With `accumulate` (batches per rank) or `global_batch_size` (samples of all members) a draw is all that a
-    step takes. Without them a script may draw several times in a step, if it accumulates under `no_sync()`.
+    With `accumulate` (batches per rank) or `global_batch_size` (samples of all members), one draw covers a
+    whole step. Without them, a script that accumulates under `no_sync()` may draw several times in a step.
     """
 
     def __init__(
@@ -59,27 +59,27 @@ class Cursor:
         group_world_size: int = 1,
         name: str = "data",
     ) -> None:
-        """`gives_up`: a draw without a vote on the one before means that the script has left that out."""
+        """Create the cursor; with `gives_up`, a second draw before a vote means a left-out batch."""
         counts = {"batch_size": batch_size, "accumulate": accumulate, "global_batch_size": global_batch_size}
         for what, number in counts.items():
             if number is not None and number < 1:
                 raise ConfigError(f"{what} must be at least 1, not {number}")
         if accumulate is not None and global_batch_size is not None:
-            raise ConfigError("global_batch_size says how much is accumulated: leave out accumulate")
+            raise ConfigError("global_batch_size determines the accumulation; do not also pass accumulate")
         if not 0 <= group_rank < group_world_size:
             raise ConfigError(f"group rank {group_rank} is not within a group of {group_world_size}")
         self.stream = stream
         self.batch_size = batch_size
         self.place = StreamPosition()
-        """What the whole job has trained on, in committed steps."""
+        """The samples that the whole job has trained on in committed steps."""
         self.draws: list[Draw] = []
-        """What this rank has drawn in the current step; after the vote, until the next draw, in the last."""
+        """This rank's draws in the current step; between a vote and the next draw, those of the last step."""
         self._handed: list[tuple[Part, int]] = []
-        """What the script has got of that, and how many backward passes had ended by then."""
+        """The parts that the script has received, each with the number of backward passes before it."""
         self._num_forwards = 0
         """How many forward passes had begun when the last part was handed out."""
         self.lost = False
-        """Whether this replica has left out something in the running step, so that it is repeated."""
+        """Whether this replica has left out a batch of the running step, so that the step is repeated."""
         self.whole = accumulate is not None or global_batch_size is not None
         self._manager = manager
         self._engine = engine_of(manager)
@@ -88,25 +88,25 @@ class Cursor:
         self._group_rank = group_rank
         self._ranks = group_world_size
         self.takes = self._own = (accumulate or 1) * batch_size * group_world_size
-        """How many samples each group takes in a step: as many as the one that would take most by itself."""
+        """How many samples each group takes in a step: the largest number that any group asks for."""
         self._least: int | None = None
-        """Of those, how many a rank takes at least, where groups have different numbers of ranks."""
+        """The smallest non-empty batch of a rank, if groups have different numbers of ranks."""
         self._name = name
         self._begun_by: tuple[str, ...] = ()
         self._voted = False
         self._after: StreamPosition | None = None
-        """The place once the running step is committed; None: it moves nothing."""
+        """The position once the running step is committed; None if the step does not move it."""
         self._skipped: tuple[Span, ...] = ()
-        """What this replica leaves out for good, until a committed step has told all members."""
+        """The samples that this replica skips permanently; kept until a committed step has recorded them."""
         self._skipped_by_all: tuple[Span, ...] = ()
         self._habit = 0
-        """How many batches this replica took in its last step (`_SEVERAL`, `_ONE`); 0: there was none."""
+        """How many batches this replica took in its last step (`_SEVERAL` or `_ONE`); 0 before the first."""
         self._accumulates = False
-        """Whether all members take several in a step, though none of them within `no_sync()`."""
+        """Whether all members take several batches in a step without using `no_sync()`."""
         self._together = _ANY
-        """How many batches of a step have no backward pass of their own: the model gets several at once."""
+        """How many batches of a step share a backward pass with a later batch instead of having their own."""
         self._num_failed = 0
-        """How many batches in a row were not trained on here."""
+        """How many batches in a row this replica has not trained on."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._engine.passes.on_drop(self._hear_drop)
         self._engine.on_quorum(self._hear_members)
@@ -116,7 +116,7 @@ class Cursor:
 
     @property
     def _at_once(self) -> int:
-        """The most samples that this rank takes at once."""
+        """The largest number of samples that this rank takes at once."""
         return self.batch_size if self.whole else -(-self.takes // self._ranks)
 
     @property
@@ -125,13 +125,13 @@ class Cursor:
         return self.place.ended(self.stream.total)
 
     def draw(self) -> Draw | None:
-        """Start the step if need be and take this rank's part of the next global batch.
+        """Begin a step unless one is running, and take this rank's share of the next global batch.
 
-        Several draws in one step (gradient accumulation) follow each other. After a failed vote the
-        same positions are drawn again, split anew. None means that the stream has ended: then no step
-        is started, since the peers may have left already.
+        Several draws in one step (gradient accumulation) take consecutive batches. After a failed vote the
+        same positions are drawn again and split among the new members. The result is None when the stream has
+        ended. No step begins then, because the peers may have left already.
         """
-        self._manager.finish_step()  # of a script that asks `should_commit` and updates the model by itself
+        self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
         while not self.finished:
             if self._is_left_out():
                 self._give_up()
@@ -145,7 +145,7 @@ class Cursor:
                     break
                 self._give_up()
                 continue
-            # All that was left is skipped. Only a vote moves the place, so that all end here or none does.
+            # All remaining samples are skipped. A vote moves the position, so all members stop or none does.
             self._forget_draws()
             self._after = start
             self._engine.passes.skip_gradients()
@@ -156,7 +156,7 @@ class Cursor:
     def _draw_at(self, start: StreamPosition) -> Draw:
         if self._voted:
             self._forget_draws()
-        # Not who is a member now: that may change in the middle of a step, and not for all at once.
+        # The current members may change during a step, and the replicas do not notice that at once.
         self._begun_by = self._engine.step_members()
         drawn = Draw.at(
             start,
@@ -176,49 +176,49 @@ class Cursor:
         return drawn
 
     def _weigh(self, weight: float) -> None:
-        """Enter the step with a weight. It is not saved without a member that dies then, but repeated."""
-        if self.lost:  # this replica does not ask, and the others wait for its weight before any gradient
+        """Set this replica's weight. If a member dies afterwards, the step is repeated and not salvaged."""
+        if self.lost:  # this replica sends no weight, but its peers wait for one before any gradient
             self._engine.break_off_backward()
         try:
             self._manager.set_weight(weight)
         except FtkitError as error:
-            # The member with the only samples has died: nobody can commit this step, the next is split anew.
+            # The only member with samples has died, so the step is repeated with a new split.
             self._repeat(error)
         if self._global_batch_size is not None and self._manager.members() != self._begun_by:
-            self._repeat(FtkitError("a member has died, whose samples belong to this step"))
+            self._repeat(FtkitError("a member that had samples of this step has died"))
 
     def _repeat(self, error: Exception) -> None:
-        """Let all members repeat the step, once they have voted on it."""
+        """Make the vote fail, so that all members repeat the step."""
         self._manager.report_error(error, at_once=False)
 
     def rewind(self) -> None:
-        """Forget what was drawn since the last vote: it will be drawn again."""
+        """Discard the draws since the last vote, so that their samples are drawn again."""
         if self._voted or not self.draws:
             return
         if self._engine.passes.num_begun:
             self._give_up()  # an exception has ended the last iteration
-        else:  # who only looks at a batch harms nobody
+        else:  # the script has only looked at a batch, which does not affect its peers
             self._forget_draws()
 
     def _forget_draws(self) -> None:
         self.draws, self._handed, self._after, self._voted = [], [], None, False
 
-    # -- what is left out ------------------------------------------------------------------------------
+    # -- left-out batches ------------------------------------------------------------------------------
 
     def hand_out(self, part: Part) -> None:
-        """Note that the script gets this part of the last draw now."""
+        """Record that the script receives this part of the last draw."""
         passes = self._engine.passes
         self._handed.append((part, passes.num_ended))
         self._num_forwards = passes.num_forwards
         passes.begin_batch(is_last=part.is_last, stands_in=not part.mine)
 
     def skip(self) -> None:
-        """Leave out what was handed out last for good: neither this replica nor another one trains on it."""
+        """Skip the last batch permanently, so that no replica trains on it."""
         if not self._voted and self.draws:
             self._skip([part for part, _ in self._handed[-1:]])
 
     def _skip(self, parts: list[Part]) -> None:
-        """Skip these parts of the step, or all that this replica takes of its last draw."""
+        """Skip these parts of the step, or this replica's whole share of its last draw."""
         if parts and self._ranks == 1:
             self._skipped += tuple(span for part in parts for span in part.mine)
         else:  # the other ranks of the group have parts of their own
@@ -227,12 +227,12 @@ class Cursor:
         self._lose("this replica skips samples")
 
     def _without_pass(self) -> list[Part]:
-        """Return what no backward pass has followed before the script has got the next batch."""
+        """Return the parts for which the script ran no backward pass before it took the next batch."""
         ended = [number for _, number in self._handed] + [self._engine.passes.num_ended]
         return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
 
     def _lacks_gradients(self) -> bool:
-        """Say whether the script has left out a batch of the step, as far as it tells of its passes."""
+        """Return whether the reported passes show that the script has left out a batch of the step."""
         passes = self._engine.passes
         if not self._gives_up or passes.num_forwards == passes.num_ended == 0:
             return False
@@ -240,9 +240,9 @@ class Cursor:
         return len(self._handed) < drawn or self._num_together() > self._together
 
     def _num_together(self) -> int:
-        """Return how many batches of the step had no pass of their own: `_ANY` if there was none at all.
+        """Return how many batches of the step had no backward pass of their own, or `_ANY` if none had one.
 
-        A script that has one for all of them does so however many there are.
+        A script that runs one pass for all batches does so for any number of batches.
         """
         missing, handed = len(self._without_pass()), len(self._handed)
         if 0 < missing >= handed - 1:
@@ -251,10 +251,10 @@ class Cursor:
 
     def _lose(self, why: str) -> None:
         self.lost = True
-        self._repeat(FtkitError(f"{why}, so that all members repeat the step"))
+        self._repeat(FtkitError(f"{why}, so all members repeat the step"))
 
     def _is_left_out(self) -> bool:
-        """Say whether the script asks for the next batch, but has not trained on the last one."""
+        """Return whether the script requests the next batch without having trained on the last one."""
         if self._voted or not self.draws:
             return False
         if self.whole:
@@ -263,36 +263,37 @@ class Cursor:
         if not (self._gives_up and passes.watched):
             return self.lost
         if passes.by_hand or self._accumulates:
-            return False  # it goes on to the end of its step, where the vote will tell
-        # Without a forward pass it may also read ahead, or only look; but not if it did otherwise before.
+            return False  # the script continues to the end of its step, where the vote checks it
+        # Without a forward pass the script may be reading ahead, unless it took one batch per step before.
         return self.lost or passes.num_forwards > self._num_forwards or self._habit == _ONE
 
     def _give_up(self) -> None:
-        # If all members do so, they accumulate by hand; if only this one does, the others wait for its vote.
+        # If all members draw again, they accumulate by hand. Otherwise the peers wait for this one's vote.
         habit = self._habit if self.lost or self._without_pass() else _SEVERAL
         if not self.lost:
             self._note_failure()
-        self._engine.give_step_up("optimizer.step() has not followed on a batch, so that all repeat the step")
+        self._engine.give_step_up("a batch was not followed by optimizer.step(), so the step is repeated")
         self._habit = habit
 
     def _note_failure(self) -> None:
-        """A batch was not trained on: it will be handed out again, or is skipped after some attempts."""
+        """Record that a batch was not trained on; it is handed out again, or skipped after some attempts."""
         self._num_failed += 1
         indices = [i for draw in self.draws for i in self.stream.indices(draw.mine)]
         what = f"samples {str(indices[:8])[1:-1]}{' …' if len(indices) > 8 else ''} of {self._name!r}"
         if self._num_failed < _TRIES:
             logger.warning(
-                "%s were handed out, but optimizer.step() has not followed: they are given back. To train on "
-                "several batches in a step give the DataLoader `accumulate`; to leave some out call `skip()`",
+                "%s were handed out, but optimizer.step() did not follow, so they are given back. To train "
+                "on several batches in a step, pass `accumulate` to the DataLoader; to leave a batch out, "
+                "call `skip()`",
                 what,
             )
             return
-        logger.warning("%s were not trained on %d times in a row: they are skipped", what, _TRIES)
+        logger.warning("%s were not trained on %d times in a row, so they are skipped", what, _TRIES)
         self._skip(self._without_pass())
-        self._together = _ANY  # if that happens at once again, it is what the script does
+        self._together = _ANY  # if it happens again immediately, it is the script's normal behavior
 
     def _check(self) -> None:
-        """Before a vote: the gradients of all batches of the step must be there, and all at one place."""
+        """Before a vote, check that every batch has a gradient, and add the position to the vote."""
         if self._after is not None:
             # The hash of a tuple of numbers is the same in all processes.
             self._engine.passes.add_position(hash(self._after) >> 8)
@@ -307,18 +308,18 @@ class Cursor:
             self._engine.passes.add_position(self._together)
 
     def _hear_drop(self) -> None:
-        """A script that was taken for one that accumulates has left out a batch.
+        """Abort the step when a script that seemed to accumulate discards its gradients.
 
-        The others vote by now: nobody would answer to another backward pass.
+        The peers are already voting, so they would not take part in another backward pass.
         """
         if self._accumulates and self.draws and not self._voted:
             self.lost = True
             self._engine.break_off_backward()
 
     def _hear_members(self) -> None:
-        """In the first step of an epoch, hear what its members leave out: one span after the other.
+        """In the first step of a quorum, exchange the members' settings and skipped samples.
 
-        And hear before whether they accumulate by hand.
+        The members first agree on whether they accumulate by hand, and then send one skipped span at a time.
         """
         if not self._habit:
             self._warn_of_equal_samples()
@@ -328,7 +329,7 @@ class Cursor:
             self._least = self._engine.highest(least_of(self._at_once)) or None
         if habit := self._engine.highest(self._habit):
             self._accumulates = habit == _SEVERAL
-            if self._habit:  # else this member has just joined
+            if self._habit:  # otherwise this member has just joined
                 self._habit = habit  # it may have had a gradient when it left out a batch
         if known := self._engine.highest(_ANY - self._together):
             self._together = _ANY - known
@@ -348,8 +349,8 @@ class Cursor:
         shards = max((replica.num_shards for replica in self._engine.passes.replicas), default=1)
         if self._ranks == 1 and shards > 1:
             logger.warning(
-                "the %d ranks of this group, over which FSDP divides the model, all train on the same "
-                "samples of %r: for each to take its own, give the loader the mesh that they form (`mesh=`)",
+                "the %d ranks over which FSDP shards the model all train on the same samples of %r; to "
+                "give each rank its own samples, pass their mesh to the loader (`mesh=`)",
                 shards,
                 self._name,
             )
@@ -357,16 +358,16 @@ class Cursor:
     # -- the replicated state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, object]:
-        """Return the place in the stream, and what the stream is made of."""
+        """Return the position in the stream together with the stream's definition."""
         return self.stream.state_dict(self.place, self.batch_size)
 
     def load_state_dict(self, state: Any) -> None:
-        """Take over a place in the same stream; a different stream is refused."""
+        """Adopt a position in the same stream; a different stream is refused."""
         self.place = self.stream.place_of(state, self._name)
         if state.get("batch_size") != self.batch_size:
             logger.warning(
-                "batch_size of %r is %s here and %s in the state received: right after a restart from a "
-                "checkpoint, wrong between members of one epoch",
+                "batch_size of %r is %s here and %s in the state received; that is fine after a "
+                "restart from a checkpoint, but the members of a running job need the same batch size",
                 self._name,
                 self.batch_size,
                 state.get("batch_size"),

@@ -1,7 +1,7 @@
-"""Hand one member the samples that it holds, and tell the others in each round what has become of them.
+"""Give one member its assigned samples in local training, and report its progress in each round.
 
-It does for local training what `cursor` does for steps that are committed one by one; the rules: `held`.
-The training thread draws; what was dealt in a round becomes its own with the merge of that round.
+This module does for local training what `cursor` does for synchronous steps; `held` has the rules. The
+training thread draws the samples. It sees the assignment of a round once that round is merged.
 """
 
 from __future__ import annotations
@@ -17,63 +17,63 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
 _ENDLESS = 2**62
 _MORE = 2
-"""Intervals for which a member holds samples, so that none has to wait when a round comes late."""
+"""For how many sync intervals a member holds samples, so that it need not wait when a round is late."""
 
 
 class Dealt(NamedTuple):
-    """What has been dealt up to a round."""
+    """The assignment of samples after a round."""
 
     deal: Deal
     words: tuple[int, ...]
-    """The length of the stream, and what it is made of; zeros while no member reads any."""
+    """The length of the stream and a hash of its definition; zeros while no member reads a stream."""
 
     @property
     def total(self) -> int | None:
-        """The length of the stream; None: endless."""
+        """The length of the stream, or None if it is endless."""
         return None if self.words[0] == _ENDLESS else self.words[0] - 1
 
     @property
     def finished(self) -> bool:
-        """Whether every sample is in the global parameters."""
+        """Whether every sample is reflected in the global parameters."""
         return self.words[0] > 0 and self.deal.finished(self.total)
 
 
 class Dealer:
-    """The samples of one member under local training."""
+    """The sample assigner of one member in local training."""
 
     def __init__(self, replica_id: str, num_fragments: int, wait: Callable[[], None]) -> None:
-        """`wait` waits for a round, on the training thread."""
+        """Create the assigner; the training thread calls `wait` to wait for a round."""
         self._replica_id = replica_id
         self._wait = wait
-        # Of the round thread: equal on all members.
+        # Owned by the round thread, and equal on all members.
         self.dealt = Dealt(Deal(), (0, 0))
-        # Of the training thread.
+        # Owned by the training thread.
         self._known = self.dealt
-        """What was dealt up to the last round that was merged."""
+        """The assignment after the last merged round."""
         self._stream: Stream | None = None
         self.batch_size = 0
         self._share, self._ranks = 0, 1
         self.num_drawn = 0
         self.draws: list[Draw] = []
-        """What was drawn for the running inner step, or for the last one."""
+        """The draws of the running inner step, or of the last one."""
         self._step_is_over = False
         self._mine = StreamPosition()
-        """What this member may still draw, as the holes of a place."""
+        """The samples that this member may still draw, stored as the holes of a position."""
         self._num_done = 0
-        """How many of those that it has drawn are in the global parameters, or lost to it."""
+        """How many of the drawn samples are reflected in the global parameters or were taken back."""
         self._before = 0
         self._marks = [0] * num_fragments
-        """How many were drawn at the last snapshot that was committed, by fragment."""
-        # Of the round that is under way.
+        """For each fragment, how many samples had been drawn at its last committed snapshot."""
+        # The round in progress.
         self._snapshot = (0, 0)
         self._report = Report(0, 0)
 
-    # -- what a loader asks for ------------------------------------------------------------------------
+    # -- called by the loader --------------------------------------------------------------------------
 
     def open(self, stream: Stream, *, batch_size: int, group_rank: int, group_world_size: int) -> Dealer:
-        """Begin to read a stream; there is one in a local training."""
+        """Begin to read a stream; local training supports only one."""
         if self._stream is not None:
-            raise ConfigError("local training deals the samples of one DataLoader; read others with torch's")
+            raise ConfigError("local training supports one ftkit.DataLoader; use torch's for other data")
         if batch_size < 1:
             raise ConfigError(f"batch_size must be at least 1, not {batch_size}")
         self._stream, self.batch_size = stream, batch_size
@@ -81,7 +81,7 @@ class Dealer:
         return self
 
     def words(self) -> list[int]:
-        """Say whether this member reads a stream, and which, in numbers that all must agree on."""
+        """Return numbers that identify this member's stream, or zeros if it reads none."""
         stream = self._stream
         if stream is None:
             return [0, 0]
@@ -95,18 +95,19 @@ class Dealer:
 
     @property
     def place(self) -> StreamPosition:
-        """What the whole job has trained on, in the global parameters."""
+        """The position up to which the job's samples are reflected in the global parameters."""
         return self._known.deal.trained()
 
     @property
     def finished(self) -> bool:
-        """Whether every sample is in the global parameters."""
+        """Whether every sample is reflected in the global parameters."""
         return self._known.finished
 
     def draw(self) -> Draw | None:
-        """Take the next batch of what this member holds; None when all members have come to the end.
+        """Take the next batch of this member's samples, or return None when the whole job has finished.
 
-        Waits for a round when nothing is left: at the start, at the end, and when rounds come very late.
+        If the member has no samples left, this waits for a round. That happens at the start, at the end, and
+        when a round is very late.
         """
         wanted = self.batch_size * self._ranks
         while not (ended := self._known.deal.place.ended(self._known.total)) or not self._mine.holes:
@@ -131,22 +132,22 @@ class Dealer:
         return drawn
 
     def rewind(self) -> None:
-        """Do nothing: what was drawn is drawn."""
+        """Do nothing, because a draw cannot be undone in local training."""
 
     def state_dict(self) -> dict[str, object]:
-        """Return the job's place in the stream, for a checkpoint; also for one without local training."""
-        assert self._stream is not None, "asked by a loader"
+        """Return the job's position in the stream, in the format that synchronous training uses, too."""
+        assert self._stream is not None, "only a loader calls this, after open()"
         return self._stream.state_dict(self.place, self.batch_size)
 
     def load_state_dict(self, state: object) -> None:
-        """Go to a place in the same stream, before the first round; a different stream is refused.
+        """Move to a position in the same stream before the first round; another stream is refused.
 
-        What local training itself has loaded says more, and stays.
+        An assignment that local training has already loaded is more precise, and is kept.
         """
-        assert self._stream is not None, "asked by a loader"
+        assert self._stream is not None, "only a loader calls this, after open()"
         place = self._stream.place_of(state, "data")
         if self._known.deal.held:
-            raise FtkitError("load the place in the stream before local training begins")
+            raise FtkitError("load the loader's state before local training begins")
         if self.dealt.deal.held:
             return
         self._known = self.dealt = Dealt(Deal(place), self.dealt.words)
@@ -154,11 +155,11 @@ class Dealer:
     # -- around a round, on the training thread --------------------------------------------------------
 
     def end_step(self) -> None:
-        """An inner step has been made on what was drawn."""
+        """Record that an inner step has used the drawn samples."""
         self._step_is_over = True
 
     def mark(self, fragment: int, interval: int) -> None:
-        """A snapshot of a fragment is taken: a sample is done when it is in the snapshots of all."""
+        """Record a snapshot of a fragment; a sample is done once all fragments include it."""
         self._snapshot = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
         ahead = max(interval * self.batch_size * self._ranks, self.num_drawn - self._before)
@@ -166,7 +167,7 @@ class Dealer:
         self._report = Report(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
 
     def merge(self, dealt: Dealt) -> None:
-        """Take over what was dealt in the round that is merged."""
+        """Adopt the assignment of the round that is being merged."""
         fragment, drawn = self._snapshot
         self._marks[fragment] = drawn
         self._num_done += self._report.done
@@ -174,7 +175,7 @@ class Dealer:
         self._take_over(dealt)
 
     def adopt(self, dealt: Dealt) -> None:
-        """Begin anew with what this member holds: what it had learnt of it is gone."""
+        """Restart with this member's assigned samples, because its local progress was discarded."""
         self._marks = [self.num_drawn] * len(self._marks)
         self._num_done = self._before = self.num_drawn
         self._take_over(dealt)
@@ -187,36 +188,36 @@ class Dealer:
     # -- a round, on the round thread --------------------------------------------------------------------
 
     def asks(self) -> bool:
-        """Say whether this member needs samples to begin."""
+        """Return whether this member needs samples before it can begin."""
         return self.dealt.words[0] > 0 and not self.dealt.deal.held.get(self._replica_id)
 
     def agree(self, words: Sequence[int]) -> bool:
-        """Hear what stream the members read; say whether they read any."""
+        """Check which stream the members read, and return whether they read one."""
         if self._stream is not None and list(words) != self.words():
             raise JobMismatch(
-                "the members read different streams: samples would be repeated and lost. Give all replicas "
-                "the same dataset, seed, shuffle and epochs"
+                "the members read different streams, so samples would be repeated and lost; give all "
+                "replicas the same dataset, seed, shuffle and epochs"
             )
         self.dealt = self.dealt._replace(words=tuple(words))
         return words[0] > 0
 
     def report(self) -> Report:
-        """Say what has become of the samples that this member holds."""
+        """Return this member's progress on its assigned samples."""
         return self._report
 
     def next(self, reports: Mapping[str, Report]) -> None:
-        """Deal anew, after a round of these members."""
+        """Compute the next assignment from the members' reports."""
         self.dealt = self.dealt._replace(deal=self.dealt.deal.next(reports, self.dealt.total))
 
     # -- the state that members share --------------------------------------------------------------------
 
     def save(self) -> dict[str, object]:
-        """Return who holds what."""
+        """Return the assignment of all members."""
         deal, words = self.dealt
         place, held = msgspec.to_builtins((deal.place, deal.held))
         return {"words": list(words), **place, "held": held}
 
     def load(self, state: dict[str, Any]) -> None:
-        """Take over who holds what."""
+        """Adopt the assignment of all members."""
         held = msgspec.convert(state["held"], dict[str, tuple[Span, ...]])
         self.dealt = Dealt(Deal(msgspec.convert(state, StreamPosition), held), tuple(state["words"]))

@@ -1,8 +1,9 @@
-"""Deal the samples of a stream to the members of a job ahead of time, each sample to one of them.
+"""Assign the samples of a stream to the members of a job ahead of time, each sample to one member.
 
-Pure: who trains locally cannot ask in each step who takes what, so each member *holds* what it will need
-until well after the next round, and draws from that alone. All members compute the same next `Deal` in each
-round, from what each says that it has done; who is no member any more gives back what it held.
+This module is pure. In local training the members cannot agree on their samples in each step, so each member
+*holds* the samples that it will need until well after the next round, and draws only from those. In each
+round all members compute the same next `Deal` from their reports. The samples of a member that has left are
+assigned again.
 """
 
 from __future__ import annotations
@@ -15,28 +16,28 @@ from ftkit.data.stream import Span, StreamPosition, cut_spans, num_positions
 
 
 class Report(NamedTuple):
-    """What a member says in a round."""
+    """A member's report in a round."""
 
     done: int
-    """How many of the samples that it holds, from the first on, are in the global parameters now."""
+    """How many of its samples, counted from the first, are now reflected in the global parameters."""
     wants: int
-    """How many it wants to hold from now on."""
+    """How many samples the member wants to hold from now on."""
     batch: int = 1
-    """How many it takes at once."""
+    """How many samples the member takes at once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Deal:
-    """What has been dealt to whom, in the order in which it is drawn."""
+    """The samples that are assigned to each member, in the order in which the member draws them."""
 
     place: StreamPosition = field(default_factory=StreamPosition)
-    """All that has been dealt; what was given back is a hole."""
+    """The position up to which samples are assigned; returned samples are holes."""
     held: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
 
     def next(self, reports: Mapping[str, Report], total: int | None) -> Deal:
-        """Return the deal after a round of these members, in the order of their ranks.
+        """Return the assignment after a round, given the members' reports in rank order.
 
-        `total` is the length of the stream; None: endless.
+        `total` is the length of the stream, or None if the stream is endless.
         """
         gone = [span for name, spans in self.held.items() if name not in reports for span in spans]
         place = self.place.without(gone)
@@ -45,7 +46,7 @@ class Deal:
         left, wanted = place.left(total), sum(missing.values())
         batch = max(report.batch for report in reports.values())
         if left is not None and wanted > 0 and left < wanted + batch:
-            # The end is near: everyone gets a part of what is left, in whole batches, the last one the rest.
+            # Near the end each member gets its share in whole batches, and the last gets the remainder.
             asked = given = 0
             for name, number in missing.items():
                 asked += number
@@ -59,9 +60,9 @@ class Deal:
         return Deal(place, held)
 
     def trained(self) -> StreamPosition:
-        """Return the place up to which samples are in the global parameters."""
+        """Return the position up to which samples are reflected in the global parameters."""
         return self.place.without(span for spans in self.held.values() for span in spans)
 
     def finished(self, total: int | None) -> bool:
-        """Say whether all samples are in the global parameters."""
+        """Return whether all samples are reflected in the global parameters."""
         return self.place.ended(total) and not any(self.held.values())

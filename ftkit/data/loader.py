@@ -1,8 +1,8 @@
-"""Give each replica its part of an endless stream of samples, each sample once whatever happens.
+"""Give each replica its share of a stream of samples, so that each sample is used once despite faults.
 
-The place in the stream is replicated state and moves on commit only (`cursor`); a step that was not
-committed is given the same samples again, split among those who are members then. The split itself is
-pure arithmetic (`stream`), loading ahead is `prefetch`.
+The position in the stream is replicated state and advances only on a commit (`cursor`). A step that was not
+committed gets the same samples again, split among the current members. `stream` computes the split, and
+`prefetch` loads batches ahead.
 """
 
 from __future__ import annotations
@@ -55,24 +55,24 @@ def _check_torch_options(owner: str, options: dict[str, object]) -> None:
 
 
 class MicroBatches:
-    """The batches of one step, each loaded when its turn comes; `len()` says how many they are.
+    """The batches of one step, which are loaded one at a time; `len()` returns their number.
 
-    The wrapped model keeps the gradients of all but the last to this replica, and averages their sum in the
-    backward pass of the last one, so that `no_sync()` is not needed.
+    The wrapped model accumulates the gradients locally and averages their sum in the backward pass of the
+    last batch, so the script does not need `no_sync()`.
     """
 
     def __init__(self, draw: Draw, load: Callable[[Part], Any], is_lost: Callable[[], bool]) -> None:
-        """`is_lost` says whether the step will be repeated, so that there is no use in going on."""
+        """Wrap a draw; iteration stops early once `is_lost` returns that the step will be repeated."""
         self._parts = draw.parts()
         self._load = load
         self._is_lost = is_lost
 
     def __len__(self) -> int:
-        """Return their number: the same on all replicas."""
+        """Return the number of batches, which is the same on all replicas."""
         return len(self._parts)
 
     def __iter__(self) -> Iterator[Any]:
-        """Load one after the other."""
+        """Load the batches in order."""
         for part in self._parts:
             if self._is_lost():
                 return
@@ -80,7 +80,7 @@ class MicroBatches:
 
 
 class _Iteration(Iterator[Any]):
-    """What `iter(loader)` returns: `itertools.islice` and a second `for` loop go on in it."""
+    """The result of `iter(loader)`; `itertools.islice` and a second `for` loop continue in it."""
 
     def __init__(self, draw: Callable[[], Any]) -> None:
         self._draw = draw
@@ -91,14 +91,14 @@ class _Iteration(Iterator[Any]):
 
 
 class DataLoader:
-    """Iterate over this replica's batches, loaded ahead by worker processes.
+    """Iterate over this replica's batches, which worker processes can prefetch.
 
-    Each iteration starts the step and yields the batch for it. As long as the step is not committed, the
-    same samples are yielded again, split anew if membership has changed. The iteration ends when the epochs
-    are committed. A new `iter()` draws again what was drawn and not voted on.
+    Each iteration begins a step and yields its batch. Until the step is committed, the same samples are
+    yielded again, split among the current members. The iteration ends when all epochs are committed. A new
+    `iter()` draws again the samples that were drawn but not voted on.
 
-    **Several batches in a step.** With `accumulate` or `global_batch_size` each iteration yields the
-    `MicroBatches` of a whole step, fewer at the end of the data::
+    **Several batches in a step.** With `accumulate` or `global_batch_size`, each iteration yields the
+    `MicroBatches` of a whole step. The last step of the data may have fewer batches::
 
         loader = DataLoader(manager, dataset, 16, accumulate=4)
         for batches in loader:
@@ -107,48 +107,47 @@ class DataLoader:
                 (model(batch).mean() * loader.loss_scale).backward()
             optimizer.step()
 
-    A batch that no backward pass has followed counts as left out, but for what the script gives its model
-    together with the next one in each step.
+    A batch without a backward pass counts as left out, unless the script passes it to the model together
+    with the next batch in every step.
 
-    With `global_batch_size` each committed step has exactly that many samples, whoever is there: fewer
-    replicas take more batches each, and a step in which one dies is repeated by the others with all of its
-    samples. So a learning rate means the same whatever happens, and the weights are those of an undisturbed
-    run, up to rounding.
+    With `global_batch_size`, each committed step has exactly that many samples for any number of replicas.
+    Fewer replicas take more batches each, and if a replica dies, the survivors repeat the step with all of
+    its samples. The learning rate therefore keeps its meaning, and the weights equal those of a run without
+    faults, up to rounding.
 
-    **Batches that are left out.** A script may catch an exception and go on with the next batch, on one
-    replica alone: all members repeat the step, and the same samples are handed out again. What a replica has
-    not trained on three times in a row, and what it calls `skip()` for, is skipped for good and counted in
-    `num_skipped`. An exception of the dataset itself skips the batch at once. In a replica group of several
-    ranks all of them must leave out a batch, or none.
+    **Left-out batches.** A script may catch an exception on one replica and continue with the next batch. All
+    members then repeat the step with the same samples. A batch is skipped permanently, and counted in
+    `num_skipped`, if a replica leaves it out three times in a row, if the script calls `skip()`, or if the
+    dataset raises an exception for it. In a replica group, either all ranks or none must leave out a batch.
 
     Args:
         manager: the manager of this replica.
-        dataset: has `__len__` and `__getitem__` (and optionally torch's `__getitems__`).
+        dataset: an object with `__len__` and `__getitem__` (and optionally torch's `__getitems__`).
         batch_size: samples per replica and step (per rank with `group_world_size`); with `accumulate` or
-            `global_batch_size`, the most in a batch.
-        shuffle: use a new random order in each data epoch.
-        seed: of the shuffling; must be the same on all replicas.
-        epochs: passes over the dataset; None never ends.
-        num_workers: processes that load ahead; 0 loads in this one.
-        prefetch_factor: batches that each worker loads ahead.
-        collate_fn: makes a batch of a list of samples.
+            `global_batch_size`, the largest number of samples in a batch.
+        shuffle: use a new random order in each epoch.
+        seed: the seed for shuffling; it must be the same on all replicas.
+        epochs: the number of passes over the dataset, or None for no limit.
+        num_workers: the number of prefetching processes; with 0, this process loads the batches.
+        prefetch_factor: how many batches each worker prefetches.
+        collate_fn: builds a batch from a list of samples.
         pin_memory: put batches into page-locked memory.
-        timeout: seconds to wait for a worker; 0 waits without end.
+        timeout: seconds to wait for a worker; 0 means no limit.
         worker_init_fn: called with the worker's number when it starts.
         multiprocessing_context: how workers are started, as in torch.
-        group_rank: with `group_world_size`: this rank's place, when the ranks of a group split its batch.
+        group_rank: this rank's index among the ranks that split the batch of a replica group.
         group_world_size: how many ranks of a replica group split its batch.
-        mesh: instead of these two: the mesh over whose ranks it is split, such as `mesh["dp"]`; the others,
-            as those of tensor parallelism, read the same samples.
-        name: tells several loaders of one job apart.
-        accumulate: batches per replica and step, whose gradients are summed up before they are averaged.
+        mesh: replaces `group_rank` and `group_world_size`: the mesh whose ranks split the batch, such as
+            `mesh["dp"]`. Ranks in other dimensions, such as tensor parallelism, read the same samples.
+        name: distinguishes the loaders of one job.
+        accumulate: batches per replica and step, whose gradients are summed before they are averaged.
         global_batch_size: samples of all replicas together in each step.
         torch_options: the other options of torch's DataLoader and DistributedSampler. A value that describes
             what this loader does anyway is accepted, and any other value raises `ConfigError`.
     """
 
     _gives_up = True
-    """Whether a batch counts as left out when the next one is drawn without a vote."""
+    """Whether a batch counts as left out when the next one is drawn before a vote."""
 
     def __init__(
         self,
@@ -177,15 +176,15 @@ class DataLoader:
         _check_torch_options(type(self).__name__, torch_options)
         if isinstance(dataset, IterableDataset):
             raise ConfigError(
-                "an IterableDataset has no indices, so its samples cannot be dealt out exactly once; "
-                "give a dataset with __len__ and __getitem__"
+                "an IterableDataset has no indices, so its samples cannot be assigned exactly once; "
+                "pass a dataset with __len__ and __getitem__"
             )
         if mesh is not None:
             group_rank, group_world_size = mesh.get_local_rank(), mesh.size()
         self._manager = manager
         self._engine = engine_of(manager)
         self._part: Part | None = None
-        """What was handed out last."""
+        """The part that was handed out last."""
         self._stream = Stream(len(dataset), shuffle=shuffle, seed=seed, epochs=epochs)
         place = {"batch_size": batch_size, "group_rank": group_rank, "group_world_size": group_world_size}
         self._cursor: Cursor | Dealer
@@ -199,12 +198,12 @@ class DataLoader:
                 gives_up=self._gives_up,
                 **place,
             )
-        elif accumulate is None and global_batch_size is None:  # local training deals them ahead
+        elif accumulate is None and global_batch_size is None:  # local training assigns samples ahead
             self._cursor = self._engine.dealer.open(self._stream, **place)
         else:
             raise ConfigError(
-                "local training has no steps that replicas share: leave out accumulate and "
-                "global_batch_size, and call optimizer.step() after as many batches as you like"
+                "local training does not support accumulate and global_batch_size, because the replicas "
+                "share no steps; call optimizer.step() after as many batches as you like"
             )
         cursor = self._cursor
         self._group_takes = batch_size * group_world_size * (accumulate or 1)
@@ -223,14 +222,14 @@ class DataLoader:
         self._engine.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
-        """Start (or go on) at the committed place in the stream."""
+        """Iterate from the committed position in the stream."""
         if self._gives_up and self._cursor.finished:
-            logger.warning("all samples of this DataLoader are used: one loop goes over all its `epochs`")
+            logger.warning("this DataLoader has no samples left, because one loop covers all its `epochs`")
         self._cursor.rewind()
         return _Iteration(self.__next__)
 
     def __next__(self) -> Any:
-        """Start the step and return this rank's batch for it, or all of them."""
+        """Begin the step, and return this rank's batch or its `MicroBatches`."""
         draw = self._cursor.draw()
         if draw is None:
             self.close()
@@ -247,7 +246,7 @@ class DataLoader:
         try:
             return self._prefetcher.get(part)
         except Exception:
-            self.skip()  # it would fail again, wherever it is loaded
+            self.skip()  # the batch would fail again on any replica
             raise
 
     def close(self) -> None:
@@ -260,14 +259,14 @@ class DataLoader:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    # -- questions ---------------------------------------------------------------------------------------
+    # -- properties --------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        """Return how many iterations a loop over all epochs has; over one, when they never end.
+        """Return the number of iterations over all epochs, or over one epoch if `epochs` is None.
 
-        That is with the replicas of the running step. Before the first nobody knows them, and it is with
-        `expected_replicas`: the same number on all, as a schedule of learning rates needs it. With
-        `global_batch_size` it does not depend on them.
+        The number assumes the replicas of the running step. Before the first step it assumes
+        `expected_replicas`, so all replicas get the same number, as a learning rate schedule requires. With
+        `global_batch_size` it does not depend on the replicas.
         """
         return -(-(self._stream.total or self._stream.length) // self._per_batch())
 
@@ -281,8 +280,8 @@ class DataLoader:
     def indices(self) -> list[int]:
         """The dataset indices that this rank trains on in the current step, for logs.
 
-        After the vote and until the next batch is drawn, those of the step just voted on. Empty for a
-        rank that found no sample left in the last batch.
+        Between a vote and the next draw, these are the indices of the step that was voted on. The list is
+        empty if the last batch of the data had no sample left for this rank.
         """
         return [i for draw in self._cursor.draws for i in self._stream.indices(draw.mine)]
 
@@ -293,21 +292,21 @@ class DataLoader:
 
     @property
     def num_skipped(self) -> int:
-        """How many samples nobody has trained on, or ever will, since a replica has left them out."""
+        """How many samples will never be trained on, because a replica has skipped them."""
         return self._cursor.place.num_skipped
 
     def skip(self) -> None:
-        """Leave out the batch that was handed out last, for good: for the `except` of a script.
+        """Skip the last batch permanently; call this in the script's `except` block.
 
-        Its samples count as skipped (`num_skipped`), and all replicas repeat the step without them. With
-        local training a batch that is left out concerns nobody else, and this does nothing.
+        Its samples are counted in `num_skipped`, and all replicas repeat the step without them. In local
+        training a left-out batch does not affect the peers, so this method does nothing.
         """
         if isinstance(self._cursor, Cursor):
             self._cursor.skip()
 
     @property
     def epoch(self) -> int:
-        """The data epoch (pass over the dataset) of the next new sample, counted from 0."""
+        """The epoch of the next new sample, counted from 0."""
         return self._cursor.place.position // self._stream.length
 
     @property
@@ -317,29 +316,29 @@ class DataLoader:
 
     @property
     def loss_scale(self) -> float:
-        """Multiply the mean loss of the current batch with this, and each sample of a step counts the same.
+        """The factor for the current batch's mean loss that gives all samples of a step equal weight.
 
-        It is the batch's part of the samples that this replica takes in the step: 1.0 where a step is one
-        batch, but for the last one of the data, which the ranks of a group may split unevenly.
+        It is the batch's fraction of the samples that this replica takes in the step. With one batch per step
+        it is 1.0, except for the last batch of the data, which the ranks of a group may split unevenly.
         """
         if self._part is not None:
             return self._part.loss_scale
         return self._cursor.draws[-1].loss_scale if self._cursor.draws else 1.0
 
     def state_dict(self) -> dict[str, object]:
-        """Return the place in the stream, for a checkpoint."""
+        """Return the position in the stream, for a checkpoint."""
         return self._cursor.state_dict()
 
     def load_state_dict(self, state: object) -> None:
-        """Go to the place in the stream that a checkpoint says."""
+        """Move to the position that a checkpoint has stored."""
         self._cursor.load_state_dict(state)
 
 
 class DistributedSampler(DataLoader):
     """A `batch_sampler` for torch's DataLoader that gives each sample to one replica, once.
 
-    It starts the step, since who takes which samples is known only then, and so it cannot be read ahead:
-    use it with `num_workers=0`. `ftkit.DataLoader` does the same with workers.
+    The sampler begins the step, because the assignment of samples is known only then. It therefore cannot be
+    read ahead, and needs `num_workers=0`. `ftkit.DataLoader` does the same job and supports workers.
 
     Args:
         manager: the manager of this replica.
@@ -368,7 +367,7 @@ class DistributedSampler(DataLoader):
         super().__init__(manager, indices, batch_size, collate_fn=list, **options)
 
     def __next__(self) -> list[int]:
-        """Start the step and return this rank's dataset indices for it."""
+        """Begin the step, and return this rank's dataset indices for it."""
         indices: list[int] = super().__next__()
         if len(self._cursor.draws) > self._accumulate:
             raise FtkitError(

@@ -1,8 +1,8 @@
 """Load batches ahead of their step in torch's worker processes.
 
-What the next steps will ask for is a guess: that membership stays as it is and every step commits. A
-batch is handed out only when it is exactly the one asked for; after a wrong guess those in flight are
-dropped and the right ones ordered. It knows neither manager nor cursor.
+The prefetcher predicts the next batches by assuming that the membership stays the same and that every step
+commits. It returns a batch only if that is exactly the requested one. After a wrong prediction it drops the
+batches in flight and requests the right ones. It depends on neither the manager nor the cursor.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ class MapDataset(Protocol):
 
 
 class WorkerInit:
-    """Tie a worker's life to its trainer's, then run the user's own initialisation.
+    """Make a worker exit when its trainer dies, then run the user's `worker_init_fn`.
 
-    A forked worker inherits the trainer's sockets. If it outlived a killed trainer, even for the seconds
-    that torch's own watchdog takes, peers and keeper would see those connections as alive.
+    A forked worker inherits the trainer's sockets. If it outlived a killed trainer, even for the few seconds
+    that torch's own watchdog needs, the peers and the keeper would consider those connections alive.
     """
 
     def __init__(self, user_init: Callable[[int], object] | None) -> None:
         self._user_init = user_init
         self._trainer = os.getpid()
-        # The signal comes when the *thread* that forked ends; only the main thread lasts as long as the
-        # process for certain.
+        # Linux sends the signal when the forking *thread* exits, and only the main thread is certain to
+        # live as long as the process.
         self._tie = sys.platform == "linux" and threading.current_thread() is threading.main_thread()
 
     def __call__(self, worker: int) -> None:
@@ -57,13 +57,13 @@ class WorkerInit:
         if self._tie and os.getppid() == self._trainer:
             ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             if os.getppid() != self._trainer:
-                os._exit(1)  # the trainer died before the signal was ordered
+                os._exit(1)  # the trainer died before the signal was requested
         if self._user_init is not None:
             self._user_init(worker)
 
 
 class _Orders:
-    """The endless list of what the workers shall load, with a note of what was ordered."""
+    """An endless batch sampler that records which batches the workers were asked to load."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -77,15 +77,15 @@ class _Orders:
         part = self.upcoming
         self.ordered.append(part)
         if part is None:
-            return []  # beyond the end of the stream, only to keep the workers' queue going
+            return []  # past the end of the stream; this keeps the workers' queue running
         self.upcoming = part.following()
         return self._stream.indices(part.loaded)
 
 
 class Prefetcher:
-    """Hand out the batch of any part of a draw; fast if it follows the one before.
+    """Return the batch of any part of a draw; that is fast if the part follows the previous one.
 
-    With `num_workers=0` batches are loaded when they are asked for, in this process.
+    With `num_workers=0`, this process loads each batch when it is requested.
     """
 
     def __init__(
@@ -99,11 +99,11 @@ class Prefetcher:
         worker_init_fn: Callable[[int], object] | None = None,
         **of_workers: Any,
     ) -> None:
-        """`of_workers`: what torch's DataLoader takes only if there are any."""
+        """Create the loader; `of_workers` are options that torch accepts only with `num_workers > 0`."""
         self._stream = stream
         self._orders = _Orders(stream)
         self._running: Iterator[object] | None = None
-        # torch seeds the workers from this; the global generator would be moved on by each such seed.
+        # torch draws the workers' seeds from this generator; otherwise it would advance the global one.
         self._generator = torch.Generator()
         if num_workers:
             of_workers |= {"num_workers": num_workers, "worker_init_fn": WorkerInit(worker_init_fn)}
@@ -117,7 +117,7 @@ class Prefetcher:
         )
 
     def get(self, part: Part) -> object:
-        """Return the batch of a part; an exception of the dataset is raised here."""
+        """Return the batch of a part, or raise the exception that the dataset raised for it."""
         ordered = self._orders.ordered
         stale = 0
         if not ordered or ordered[0] is None or ordered[0].loaded != part.loaded:
@@ -127,15 +127,15 @@ class Prefetcher:
             self._running = iter(self._loader)
         for _ in range(stale):
             self._drop_one(self._running)
-        # torch orders one more batch on each of these calls, so the right ones are on their way by now.
+        # torch requests one more batch in each of these calls, so the right batches are in flight by now.
         try:
             return self._take(self._running)
         except BaseException:
-            self.close()  # a worker may be dead; those of the next attempt are new
+            self.close()  # a worker may have died, so the next attempt starts new workers
             raise
 
     def close(self) -> None:
-        """Stop the workers; the next `get` starts them anew."""
+        """Stop the workers; the next `get` starts new ones."""
         stop_workers(self._running)
         self._running = None
         self._orders.ordered.clear()
@@ -144,8 +144,8 @@ class Prefetcher:
         try:
             self._take(running)
         except Exception as e:
-            # Nobody has asked for this batch. A worker that has died is reported by the next one.
-            logger.debug("a batch loaded ahead and dropped had failed: %s", e)
+            # This batch is not needed. If a worker has died, the next batch reports that.
+            logger.debug("a prefetched batch that is no longer needed failed to load: %s", e)
 
     def _take(self, running: Iterator[object]) -> object:
         try:

@@ -1,14 +1,14 @@
-"""Decide which samples of an endless stream a replica takes in a step.
+"""Compute which samples of an endless stream a replica takes in a step.
 
-Pure: no manager, no I/O, no clock. A position counts samples from the start of training; the data epoch
-(one pass over the dataset) is `position // length`. A global batch is a run of consecutive positions and
-may span data epochs, so batches are full up to the very end, whatever the number of replicas does.
+This module is pure: it has no manager, I/O or clock. A position counts samples from the start of training,
+and the epoch is `position // length`. A global batch is a run of consecutive positions and may span epochs,
+so all batches but the last are full for any number of replicas.
 
-A step may be committed by fewer replicas than began it. The samples of those who are missing are holes
-in what has been trained on; they are handed out first in the steps that follow.
+A step may be committed by fewer replicas than began it. The samples of the missing replicas become *holes* in
+the range that has been trained on, and the following steps take them first.
 
-What one rank takes in a step may be too much for its memory at once: then it is cut into `Part`s, of which
-all ranks have equally many.
+If a rank's samples for a step do not fit into its memory at once, they are divided into `Part`s. All ranks
+have the same number of parts.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ import torch
 from ftkit.errors import ConfigError, JobMismatch
 
 Span = tuple[int, int]
-"""Positions from the first number up to, not including, the second."""
+"""A half-open range of positions: start and stop."""
 
 
 def mixed(*numbers: int) -> int:
-    """Return a seed made of several numbers: with a sum, (1, 0) would repeat what (0, 1) has given."""
+    """Hash several numbers into a seed; a sum would give (1, 0) the same seed as (0, 1)."""
     packed = ",".join(map(str, numbers)).encode()
     return int.from_bytes(hashlib.blake2b(packed, digest_size=8).digest(), "big") >> 1
 
@@ -40,7 +40,7 @@ def num_positions(spans: Iterable[Span]) -> int:
 
 
 def cut_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tuple[Span, ...]:
-    """Return what lies between two offsets (None: the end) into the spans, as if they were one run."""
+    """Slice the spans by two offsets as if they were one contiguous run; `last=None` means the end."""
     found, offset = [], 0
     for start, stop in spans:
         low = max(start, start + first - offset)
@@ -52,7 +52,7 @@ def cut_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tup
 
 
 def without_spans(spans: Iterable[Span], removed: Iterable[Span]) -> tuple[Span, ...]:
-    """Return what is left of some spans; both are in order."""
+    """Return the spans without the removed positions; both arguments are sorted."""
     left = list(spans)
     for first, last in removed:
         left = [
@@ -65,7 +65,7 @@ def without_spans(spans: Iterable[Span], removed: Iterable[Span]) -> tuple[Span,
 
 
 def _share(spans: tuple[Span, ...], shares: int, i: int, least: int = 1) -> tuple[Span, ...]:
-    """Return share `i` of some spans that are split as evenly as possible, but for shares under `least`."""
+    """Return share `i` of an even split of the spans; a share has at least `least` positions or none."""
     shares = max(1, min(shares, num_positions(spans) // least))
     if i >= shares:
         return ()
@@ -75,19 +75,19 @@ def _share(spans: tuple[Span, ...], shares: int, i: int, least: int = 1) -> tupl
 
 
 def least_of(batch_size: int) -> int:
-    """Return how many samples a rank takes at least, or none: one alone teaches a BatchNorm nothing."""
+    """Return the smallest non-empty batch of a rank; BatchNorm cannot train on a single sample."""
     return 2 if batch_size > 2 else 1
 
 
 @dataclass(frozen=True, slots=True)
 class StreamPosition:
-    """How far a job has come: all positions before `position` are done, but for the holes."""
+    """The progress of a job: all positions before `position` are done, except for the holes."""
 
     position: int = 0
     holes: tuple[Span, ...] = ()
-    """In order, apart from each other, and before `position`."""
+    """Sorted, disjoint spans before `position` that have not been trained on."""
     num_skipped: int = 0
-    """How many before `position` nobody will train on: a script has left them out."""
+    """How many samples before `position` will never be trained on, because the script skipped them."""
 
     @property
     def num_trained(self) -> int:
@@ -95,15 +95,15 @@ class StreamPosition:
         return self.position - num_positions(self.holes) - self.num_skipped
 
     def left(self, total: int | None) -> int | None:
-        """Count what is left of a stream of `total` samples; None: it is endless."""
+        """Return how many of `total` samples remain, or None if the stream is endless."""
         return None if total is None else max(0, total - self.position) + num_positions(self.holes)
 
     def ended(self, total: int | None) -> bool:
-        """Say whether nothing is left of a stream of `total` samples (None: endless)."""
+        """Return whether none of `total` samples remain; a `total` of None means an endless stream."""
         return not self.holes and total is not None and self.position >= total
 
     def take(self, count: int, total: int | None) -> tuple[tuple[Span, ...], StreamPosition]:
-        """Return the next `count` positions, or what is left of them, and the place behind them."""
+        """Return up to `count` next positions, and the progress after them."""
         from_holes = cut_spans(self.holes, 0, count)
         holes = cut_spans(self.holes, count)
         stop = self.position + count - num_positions(from_holes)
@@ -113,7 +113,7 @@ class StreamPosition:
         return from_holes + fresh, replace(self, position=stop, holes=holes)
 
     def without(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return this place with some of what lies behind it not done after all."""
+        """Return this progress with some earlier positions marked as not done."""
         holes: list[Span] = []
         for start, stop in sorted((*self.holes, *spans)):
             if holes and holes[-1][1] == start:
@@ -123,7 +123,7 @@ class StreamPosition:
         return replace(self, holes=tuple(holes))
 
     def skipping(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return this place with some of what is still to be done left out for good."""
+        """Return this progress with some remaining positions skipped permanently."""
         skipped = sorted(spans)
         stop = max([self.position, *(last for _, last in skipped)])
         ahead = replace(self, position=stop).without([(self.position, stop)] if stop > self.position else ())
@@ -134,25 +134,25 @@ class StreamPosition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Draw:
-    """One global batch and this rank's part of it.
+    """One global batch and this rank's share of it.
 
-    `size` is how many samples it has unless the stream ends, `batch_size` how many a rank takes at once,
-    `shares` is the number of ranks that split the batch, `share` this rank's place among them and
-    `ranks` how many of them belong to one replica group (1 unless the group splits its batch).
+    `size` is the number of samples in a full global batch, and `batch_size` is the number that a rank takes
+    at once. `shares` is the number of ranks that split the batch, and `share` is this rank's index among
+    them. `ranks` is how many of them belong to one replica group; it is 1 unless the group splits its batch.
     """
 
     batch: tuple[Span, ...]
     after: StreamPosition
-    """Where the stream goes on."""
+    """The progress after this batch."""
     size: int
     batch_size: int
     shares: int
     share: int
     ranks: int = 1
     total: int | None = None
-    """Where the stream ends; None: never."""
+    """The length of the stream, or None if it is endless."""
     least: int
-    """How many samples a rank takes at least, or none; equal on all."""
+    """The smallest non-empty batch of a rank; it is equal on all ranks."""
 
     @classmethod
     def at(
@@ -165,7 +165,7 @@ class Draw:
         least: int | None = None,
         **more: Any,
     ) -> Draw:
-        """Draw the batch that comes next at a place; the stream must not have ended there.
+        """Draw the next batch at a position where the stream has not ended.
 
         Without a `size`, each rank takes `batch_size` samples.
         """
@@ -173,12 +173,12 @@ class Draw:
         more["least"] = least_of(batch_size) if least is None else least
         before = cls(batch=(), after=place, batch_size=batch_size, shares=shares, **more)
         drawn = before.following()
-        assert drawn is not None, "something is left"
+        assert drawn is not None, "the stream has not ended"
         return drawn
 
     @property
     def short(self) -> bool:
-        """Whether this is the stream's last batch and too small for all (equal on all ranks)."""
+        """Whether this is the stream's last batch and it is not full; all ranks get the same answer."""
         return num_positions(self.batch) < self.size
 
     @property
@@ -188,7 +188,7 @@ class Draw:
         return _share(self.of_replica(replica), self.ranks, rank, self.least)
 
     def of_replica(self, replica: int) -> tuple[Span, ...]:
-        """Return the positions that a replica group takes with all its ranks, however many these are."""
+        """Return the positions that all ranks of a replica group take together."""
         return _share(self.batch, self.shares // self.ranks, replica, self.least)
 
     @property
@@ -203,16 +203,16 @@ class Draw:
 
     @property
     def loss_scale(self) -> float:
-        """What makes an equal-weight mean over the group's ranks a mean over its samples.
+        """The factor that turns an unweighted mean over the group's ranks into a mean over its samples.
 
-        1.0 but in a short batch of a group that splits its batch.
+        It is 1.0 except in a short batch of a group that splits its batch.
         """
         return self.num_mine * self.ranks / self.weight if self.weight and self.ranks > 1 else 1.0
 
     def following(self) -> Draw | None:
-        """Return the next draw if all goes well and membership stays; None at the end of the stream.
+        """Return the next draw if the step commits and the membership stays, or None at the end.
 
-        The last batch but one is smaller by one sample if the last would be a single one.
+        If the last batch would have a single sample, the batch before it is one sample smaller.
         """
         if self.after.ended(self.total):
             return None
@@ -222,7 +222,7 @@ class Draw:
 
     @property
     def num_parts(self) -> int:
-        """In how many parts each rank takes its samples: equal on all, so that none waits for another."""
+        """The number of parts per rank; it is equal on all ranks, so that no rank waits for another."""
         most = -(-num_positions(self.batch) // self.shares)
         return -(-most // self.batch_size)
 
@@ -233,34 +233,34 @@ class Draw:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What a rank takes at once of its samples in a global batch."""
+    """A micro-batch: the samples of a global batch that a rank takes at once."""
 
     draw: Draw
     number: int
 
     @property
     def mine(self) -> tuple[Span, ...]:
-        """Its positions; none when a rank has fewer samples than there are parts."""
+        """The positions of this part; empty when a rank has fewer samples than there are parts."""
         return _share(self.draw.mine, self.draw.num_parts, self.number, self.draw.least)
 
     @property
     def loaded(self) -> tuple[Span, ...]:
-        """The positions to load: `mine`, or stand-ins of no weight, to make the pass with the others."""
+        """The positions to load: `mine`, or fillers of zero weight so that the rank still runs the pass."""
         return self.mine or cut_spans(self.draw.batch, 0, self.draw.least)
 
     @property
     def loss_scale(self) -> float:
-        """What makes the sum of all parts' mean losses, averaged over the group's ranks, one mean."""
+        """The factor for this part's mean loss that makes the step's loss a mean over the group's samples."""
         whole = self.draw.num_mine
         return self.draw.loss_scale * (num_positions(self.mine) / whole if whole else 1.0)
 
     @property
     def is_last(self) -> bool:
-        """Whether none follows in this global batch."""
+        """Whether this is the last part of its global batch."""
         return self.number == self.draw.num_parts - 1
 
     def following(self) -> Part | None:
-        """Return what comes next if all goes well and membership stays; None at the end of the stream."""
+        """Return the next part if the step commits and the membership stays, or None at the end."""
         if not self.is_last:
             return Part(self.draw, self.number + 1)
         draw = self.draw.following()
@@ -268,9 +268,9 @@ class Part:
 
 
 class Stream:
-    """The order in which samples are read: equal on every replica for equal arguments.
+    """The order in which samples are read; equal arguments give the same order on every replica.
 
-    `length` is the dataset's, `epochs` how many passes are made (None: without end).
+    `length` is the length of the dataset, and `epochs` is the number of passes, or None for no limit.
     """
 
     def __init__(
@@ -301,7 +301,7 @@ class Stream:
         return found
 
     def state_dict(self, place: StreamPosition, batch_size: int) -> dict[str, object]:
-        """Return a place in this stream for a checkpoint, and what the stream is made of."""
+        """Return a position in this stream together with the stream's definition, for a checkpoint."""
         return {
             **msgspec.to_builtins(place),
             "length": self.length,
@@ -311,14 +311,14 @@ class Stream:
         }
 
     def place_of(self, state: object, name: str) -> StreamPosition:
-        """Return the place that a state says, if it is one in this stream; messages call that `name`."""
+        """Return the position in a saved state, or raise `JobMismatch` if it is from another stream."""
         if not isinstance(state, dict) or not isinstance(state.get("position"), int):
-            raise JobMismatch(f"the state of {name!r} is not a place in a stream: {state!r:.200}")
+            raise JobMismatch(f"the state of {name!r} is not a position in a stream: {state!r:.200}")
         for key, mine in (("length", self.length), ("shuffle", self.shuffle), ("seed", self.seed)):
             if state.get(key) != mine:
                 raise JobMismatch(
-                    f"{key} of {name!r} is {mine} here, {state.get(key)} in the state received: "
-                    "samples would be repeated and lost. Give all replicas the same dataset and arguments"
+                    f"{key} of {name!r} is {mine} here, but {state.get(key)} in the state received, so "
+                    "samples would be repeated and lost; give all replicas the same dataset and arguments"
                 )
         return msgspec.convert(state, StreamPosition)
 

@@ -84,7 +84,7 @@ class Batches(LoaderProxy):
         self._on_iter = on_iter
         self._open: dict[int, IndexedEpoch | StreamedEpoch] = {}
         self._use(loader)
-        # Replicated.
+        # The replicated state.
         self._place = _Place(0)
         """What the job has trained on in committed steps."""
         self._first_epoch = 0
@@ -92,7 +92,7 @@ class Batches(LoaderProxy):
         self._begun: dict[str, Any] = {}
         """The world size, the batch size and the number of batches with which the committed epoch began."""
         self._agreed_world_size = 0
-        # Of the running step.
+        # The running step.
         self._after: _Place | None = None
         """The place once the step is committed; None if no batch has been drawn."""
         self._assigned: list[tuple[str, int]] = []
@@ -100,7 +100,7 @@ class Batches(LoaderProxy):
         self._stands_in = False
         self._ranks: dict[str, int] = {}
         """The number of ranks of each replica, if these numbers may differ."""
-        # Of this process.
+        # Local to this process.
         self._loop: int | None = None
         """The epoch at whose end the running iteration stops; None until its first batch."""
         self._next_loop = 0
@@ -142,7 +142,7 @@ class Batches(LoaderProxy):
         self._open.clear()
         self._source.close()
 
-    # -- questions -------------------------------------------------------------------------------------
+    # -- properties ------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         """Return the number of steps of an epoch with the planned number of replicas."""

@@ -1,8 +1,8 @@
-"""Let a script keep its loop where a framework prepares the model, the optimizer and the data for it.
+"""Prepare the model, the optimizer and the data of a script that keeps its own training loop.
 
-Fabric and Accelerate wrap what they are given for a fixed number of processes. Here it is prepared for
-replicas that come and go: whoever joins takes over all of it, and its place in the loop. Nothing here knows
-a framework.
+Fabric and Accelerate wrap these objects for a fixed number of processes. This module prepares them for
+replicas that join and leave: a joining replica receives their state and the position in the loop. It does not
+depend on a particular framework.
 """
 
 from __future__ import annotations
@@ -29,12 +29,13 @@ from ftkit.manager import Manager, engine_of
 
 
 def refuse_ranks(manager: Manager) -> None:
-    """Refuse to be one of several ranks, where a framework holds a whole model in each process."""
+    """Refuse a replica group of several ranks, for frameworks that hold a whole model in each process."""
     if manager.settings.group_world_size > 1:
         manager.shutdown()
         raise ConfigError(
-            "each process is a replica here: start them by `ftkit launch --groups N`, without torchrun. To "
-            "split a model over several processes, take FtkitStrategy(shard=True) or a loop of your own"
+            "each process is a replica here, so start the processes with `ftkit launch --groups N` and "
+            "without torchrun. To shard a model over several processes, use FtkitStrategy(shard=True) or "
+            "your own training loop"
         )
 
 
@@ -45,10 +46,10 @@ def planned_place(manager: Manager) -> tuple[int, int]:
 
 
 def place_of(manager: Manager) -> tuple[int, int]:
-    """Return this process's place among all of the job, and their number.
+    """Return this process's rank in the whole job, and the world size.
 
-    Before the job is joined nobody knows: it is what follows from `expected_replicas` and the replica's name,
-    since places follow names, which usually count from 0.
+    Before the job is joined, the result is an estimate from `expected_replicas` and the number at the end of
+    the replica's name. Ranks follow the order of the names, which usually count from 0.
     """
     if manager.quorum_id:
         replica, number = manager.participating_rank(), manager.num_participants()
@@ -60,15 +61,16 @@ def place_of(manager: Manager) -> tuple[int, int]:
 
 
 def place_to_save(manager: Manager) -> int:
-    """Return this process's place when a checkpoint is due, which the first one writes.
+    """Return this process's rank for the purpose of saving; rank 0 writes the checkpoint.
 
-    If a replica was lost since the last step, that may have been the first one: all who are left write it.
+    If a replica was lost since the last step, it may have been rank 0, so every survivor writes the
+    checkpoint.
     """
     return place_of(manager)[0] if manager.errored() is None else manager.settings.group_rank
 
 
 class _Optimizer(Optimizer):
-    """One that may drop gradients after the last update: only a batch begins a step."""
+    """An optimizer whose `zero_grad` does not begin a step, so that a script may call it at the end."""
 
     def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # as in `Optimizer`
         """Drop the gradients."""
@@ -78,11 +80,11 @@ class _Optimizer(Optimizer):
 
 
 class Prepared:
-    """A manager, and what the script has had prepared so far.
+    """A manager and the objects that the script has prepared so far.
 
     Args:
-        shards: whether a replica may have several processes, over which the model is split.
-        settings: what `ftkit.Manager` takes: `min_replicas`, `job`, `etcd`, `replica_id` …
+        shards: whether a replica may have several processes, over which the model is sharded.
+        settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job`, `etcd` and `replica_id`.
     """
 
     def __init__(self, *, shards: bool = False, **settings: Any) -> None:
@@ -94,10 +96,10 @@ class Prepared:
         self._num_optimizers = 0
         self._loaders: list[PreparedLoader] = []
         self._failed: list[ScheduleBefore] = []
-        """The schedules as they were when a step failed: the script steps them all the same."""
+        """The schedules as they were when a step failed; the script steps them regardless."""
         self._epoch = 0
         self._places: list[Any] = []
-        """Of the loaders in a checkpoint, until these are prepared."""
+        """The loader states of a checkpoint, kept for loaders that are prepared later."""
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.manager.on_abort(self._keep_schedules)
         self.manager.on_commit(self._failed.clear)
@@ -108,7 +110,7 @@ class Prepared:
     def _load_epoch(self, state: Any) -> None:
         self._epoch = int(state["epoch"])
 
-    # -- what the framework asks for -------------------------------------------------------------------
+    # -- called by the framework -----------------------------------------------------------------------
 
     def model(self, module: nn.Module, **ddp_options: Any) -> Replica | None:
         """Average the module's gradients from now on, and heal it."""
@@ -120,7 +122,7 @@ class Prepared:
         return self._replicas[module]
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
-        """Return an optimizer that votes; it is healed."""
+        """Return an optimizer that votes before each update and is healed."""
         name = f"optimizer{self._num_optimizers}"
         self._num_optimizers += 1
         prepared = _Optimizer(self.manager, optimizer, name=name)
@@ -128,13 +130,13 @@ class Prepared:
         return prepared
 
     def schedule(self, schedule: Any) -> None:
-        """Heal a schedule of learning rates; what the script does with it after a failed step is undone."""
+        """Heal a learning rate schedule, and undo its steps after a failed training step."""
         name = f"schedule{len(self._schedules)}"
         self._schedules.append(schedule)
         self.manager.register_state_dict_fn(name, schedule.load_state_dict, schedule.state_dict)
 
     def loader(self, loader: Any, kind: type[PreparedLoader] | None = None, **more: Any) -> PreparedLoader:
-        """Return a loader whose samples are dealt out over the replicas."""
+        """Return a loader whose batches are assigned to the replicas."""
         number = len(self._loaders)
         self._loaders.append((kind or PreparedLoader)(self, loader, f"data{number}", **more))
         if number < len(self._places):
@@ -142,60 +144,60 @@ class Prepared:
         return self._loaders[-1]
 
     def scaler(self, scaler: torch.amp.GradScaler) -> GradScaler:
-        """Return a loss scale like this one, which moves with committed steps."""
+        """Return a copy of a gradient scaler whose scale changes only with committed steps."""
         found = GradScaler(self.manager, scaler._device)
         found.load_state_dict(scaler.state_dict())
         return found
 
     def no_sync(self, module: nn.Module) -> AbstractContextManager[None]:
-        """Accumulate the gradients of backward passes in here."""
+        """Return a context in which backward passes accumulate gradients without averaging them."""
         replica = self._replicas.get(module)
         return nullcontext() if replica is None else replica.no_sync()
 
     # -- the script's loop -----------------------------------------------------------------------------
 
     def epochs(self, number: int) -> Iterator[int]:
-        """Count passes over the data as the job does: who joins in the third one begins with that."""
+        """Yield the job's epochs; a replica that joins in the third epoch begins with the third."""
         try:
             self.manager.__enter__().join()
-        except Overtaken:  # the others are in a later loop of the script
+        except Overtaken:  # the peers are in a later loop of the script
             return
         while self._epoch < number:
             yield self._epoch
             self._epoch += 1
             for loader in self._loaders:
                 loader.begin_epoch()
-            if self._epoch < number:  # others may have gone on while this replica stood still
+            if self._epoch < number:  # the peers may have continued while this replica was suspended
                 self.manager.join()
-        # The one that saves may have died since the last step: then another one does.
+        # If the checkpoint writer has died since the last step, this elects another one.
         self.manager.average_metrics({"ended": 1.0}, by_all_ranks=True)
 
     def is_training(self) -> bool:
-        """Say whether a loop over data trains; else each replica reads all of it."""
+        """Return whether a loop over the data trains; otherwise each replica reads all of the data."""
         return torch.is_grad_enabled() and any(m.training for m in self._replicas or [nn.Identity()])
 
     def _keep_schedules(self) -> None:
         self._failed += [ScheduleBefore(schedule) for schedule in self._schedules]
 
     def begin_again(self) -> None:
-        """Before a batch is drawn: put schedules back that were stepped after a failed step."""
+        """Restore the schedules that the script has stepped after a failed step."""
         while self._failed:
             self._failed.pop().restore()
 
     # -- a checkpoint ------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return how far the job and the data are."""
+        """Return the progress of the job and of the data."""
         data = [loader.batches.state_dict() for loader in self._loaders]
-        # The data is at the next pass as soon as this one's last step is committed.
+        # The data is in the next epoch as soon as the last step of this epoch is committed.
         epoch = self._epoch + any(loader.has_ended_epoch for loader in self._loaders)
         return {"manager": self.manager.state_dict(), "epoch": epoch, "data": data}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on where the checkpoint was written; before the first step."""
+        """Continue from a checkpoint; call this before the first step."""
         self.manager.load_state_dict(state["manager"])
         self._epoch = int(state["epoch"])
-        self._places = [{"epoch": self._epoch, **place} for place in state["data"]]  # releases saved none
+        self._places = [{"epoch": self._epoch, **place} for place in state["data"]]  # old states lack it
         for loader, place in zip(self._loaders, self._places, strict=False):
             loader.batches.load_state_dict(place)
 

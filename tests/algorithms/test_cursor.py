@@ -1,4 +1,4 @@
-"""Each sample is trained on once, whatever membership and votes do."""
+"""Each sample is trained on once, for any membership changes and vote results."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Replica:
 @given(batch_size=st.integers(1, 5), data=st.data())
 @pytest.mark.slow
 def test_each_sample_counts_once_through_any_sequence_of_faults(batch_size: int, data: st.DataObject) -> None:
-    """Joins, deaths, failed votes, salvaged steps, accumulation, in any order."""
+    """The faults are joins, deaths, failed votes and salvaged steps, with accumulation, in any order."""
     world = World()
     live = [Replica(world, batch_size) for _ in range(data.draw(st.integers(1, 3)))]
     world.form([r.manager for r in live])
@@ -87,7 +87,7 @@ def taken(cursors: list[Cursor]) -> list[list[int]]:
     return [[p for start, stop in d.mine for p in range(start, stop)] for d in draws if d is not None]
 
 
-def test_a_step_without_a_draw_moves_nothing() -> None:
+def test_a_step_without_a_draw_does_not_move_the_position() -> None:
     world, cursors = two()
     taken(cursors)
     for _ in range(2):
@@ -97,7 +97,7 @@ def test_a_step_without_a_draw_moves_nothing() -> None:
 
 
 def test_the_samples_of_a_member_that_died_in_the_step_come_first_in_the_next() -> None:
-    """The survivors commit the step without it; what it had been given is still to be done."""
+    """The survivors commit the step without that member, so its samples remain to be trained on."""
     world, cursors = two()
     taken(cursors)
     world.lose(world.members[0])
@@ -111,7 +111,7 @@ def test_the_samples_of_a_member_that_died_in_the_step_come_first_in_the_next() 
 
 
 def test_a_member_that_leaves_in_mid_step_does_not_move_the_shares_of_later_draws() -> None:
-    """Some replicas draw before they hear of the death, some after; their shares must not overlap."""
+    """Some replicas draw before they learn of the death and some after; their shares must not overlap."""
     world, cursors = two()
     for m in world.members:
         m.start_step()
@@ -123,7 +123,7 @@ def test_a_member_that_leaves_in_mid_step_does_not_move_the_shares_of_later_draw
 
 
 def test_a_finished_stream_starts_no_step() -> None:
-    """The peers may have left: a step started now would wait for them in vain."""
+    """The peers may have left, so a new step would wait for them forever."""
     world, cursors = two(batch_size=5, epochs=1)
     taken(cursors)
     for m in world.members:
@@ -133,7 +133,7 @@ def test_a_finished_stream_starts_no_step() -> None:
     assert world.members[0].starts == before
 
 
-def test_a_rank_without_a_sample_gets_a_stand_in_of_no_weight() -> None:
+def test_a_rank_without_a_sample_gets_a_filler_of_zero_weight() -> None:
     world = World(3)
     cursors = [Cursor(m, Stream(2, shuffle=False, epochs=1), batch_size=2) for m in world.members]
     draws = [c.draw() for c in cursors]
@@ -143,7 +143,7 @@ def test_a_rank_without_a_sample_gets_a_stand_in_of_no_weight() -> None:
 
 
 def test_two_samples_that_are_left_go_to_one_rank() -> None:
-    """A BatchNorm refuses a single one, also as a stand-in."""
+    """BatchNorm refuses a single sample, also as a filler."""
     world = World(3)
     cursors = [Cursor(m, Stream(2, shuffle=False, epochs=1), batch_size=4) for m in world.members]
     draws = [c.draw() for c in cursors]
@@ -152,8 +152,8 @@ def test_two_samples_that_are_left_go_to_one_rank() -> None:
     assert [m.weight for m in world.members] == [2.0, 0.0, 0.0]
 
 
-def test_a_last_batch_whose_only_owner_has_died_is_split_anew() -> None:
-    """The survivors have no weight between them: that fails the step, not their processes."""
+def test_a_last_batch_whose_only_owner_has_died_is_split_again() -> None:
+    """The survivors' total weight is zero, which must fail the step and not their processes."""
     world = World(2)
     cursors = [Cursor(m, Stream(1, epochs=1), batch_size=4) for m in world.members]
     owner, survivor = world.members
@@ -189,12 +189,12 @@ def test_ranks_of_a_group_split_its_batch() -> None:
 
 
 def test_the_state_of_another_stream_is_refused() -> None:
-    """Positions of one order mean other samples in another."""
+    """The same positions denote other samples in another order."""
     _, (a, b) = two()
     for key, value in (("length", 11), ("seed", 5), ("shuffle", True)):
         with pytest.raises(JobMismatch, match=key):
             b.load_state_dict({**a.state_dict(), key: value})
-    with pytest.raises(JobMismatch, match="not a place"):
+    with pytest.raises(JobMismatch, match="not a position"):
         b.load_state_dict([1])
     b.load_state_dict({**a.state_dict(), "position": 7, "holes": [[2, 4]], "batch_size": 3})
     assert b.place == StreamPosition(7, ((2, 4),))

@@ -1,4 +1,4 @@
-"""Batches reach the training loop once, loaded ahead or not."""
+"""Each batch reaches the training loop once, with and without prefetching."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 
 class Squares:
-    """A sample says its own index, and which process has read it."""
+    """Each sample holds its index and the id of the process that read it."""
 
     def __init__(self, length: int, fail_at: int | None = None) -> None:
         self.length = length
@@ -63,8 +63,8 @@ def test_the_sampler_drives_a_torch_data_loader() -> None:
     assert all(s.finished and s.num_trained == 20 and s.epoch == 2 for s in samplers)
 
 
-def test_a_sampler_read_ahead_is_noticed() -> None:
-    """torch's workers would draw batches for steps whose members nobody knows yet."""
+def test_reading_the_sampler_ahead_raises_an_error() -> None:
+    """torch's workers would draw batches for steps whose members are not known yet."""
     sampler = DistributedSampler(World(1).members[0], 100, batch_size=2)
     it = iter(sampler)
     next(it)
@@ -85,8 +85,8 @@ def run(loader: DataLoader, manager: ScriptedManager, votes: list[bool]) -> list
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_membership_and_votes_decide_what_is_loaded_and_the_guess_does_not(num_workers: int) -> None:
-    """Batches loaded ahead for a wrong guess are dropped: with workers the loop sees what it sees without."""
+def test_prefetching_does_not_change_the_batches_after_votes_and_membership_changes(num_workers: int) -> None:
+    """Batches that were prefetched on a wrong prediction are dropped."""
     world = World(1)
     (first,) = world.members
     with DataLoader(
@@ -116,7 +116,7 @@ def test_membership_and_votes_decide_what_is_loaded_and_the_guess_does_not(num_w
         assert list(loader) == []
 
 
-def test_workers_do_the_loading_and_go_on_from_step_to_step() -> None:
+def test_the_same_workers_load_the_batches_of_all_steps() -> None:
     world = World(1)
     (manager,) = world.members
     with DataLoader(
@@ -130,8 +130,8 @@ def test_workers_do_the_loading_and_go_on_from_step_to_step() -> None:
     assert os.getpid() not in pids
 
 
-def test_workers_end_with_the_manager() -> None:
-    """A framework's loop stops drawing after the last step, so that nobody else ends them."""
+def test_workers_exit_when_the_manager_shuts_down() -> None:
+    """A loop may stop drawing after its last step, so that nothing else stops the workers."""
     with ftkit.Manager(alone=True) as manager:
         loader = iter(DataLoader(manager, Squares(40), 2, num_workers=1, multiprocessing_context="fork"))
         (pid,) = set(next(loader)[:, 2].tolist())
@@ -140,7 +140,7 @@ def test_workers_end_with_the_manager() -> None:
         os.kill(pid, 0)
 
 
-def test_batches_of_one_step_follow_each_other_and_come_again_together() -> None:
+def test_the_batches_of_one_step_are_consecutive_and_are_repeated_together() -> None:
     """Gradient accumulation draws several batches before the vote."""
     (manager,) = World(1).members
     loader = iter(DataLoader(manager, Squares(10), 2, shuffle=False, epochs=1))
@@ -151,17 +151,17 @@ def test_batches_of_one_step_follow_each_other_and_come_again_together() -> None
     assert next(loader)[:, 0].tolist() == [6, 7]
 
 
-def test_a_second_loop_over_all_that_there_was_is_told_why_it_is_empty(
+def test_a_second_loop_over_an_exhausted_loader_logs_why_it_is_empty(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """As in a script that counts epochs itself, and has given the loader one."""
+    """This happens in a script that counts epochs itself and has passed `epochs=1`."""
     (manager,) = World(1).members
     loader = DataLoader(manager, Squares(4), 2, epochs=1)
     for _ in loader:
         manager.commit()
     assert not caplog.text
     assert not list(loader)
-    assert "one loop goes over all its `epochs`" in caplog.text
+    assert "one loop covers all its `epochs`" in caplog.text
 
 
 def test_a_batch_that_was_only_looked_at_is_drawn_again() -> None:
@@ -174,8 +174,8 @@ def test_a_batch_that_was_only_looked_at_is_drawn_again() -> None:
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
-def test_a_broken_sample_is_raised_when_its_turn_comes(num_workers: int) -> None:
-    """A worker has read it long before; the loop must not hear of it at another batch."""
+def test_a_broken_sample_raises_at_its_own_batch(num_workers: int) -> None:
+    """A worker reads the sample much earlier, but the error must not surface at another batch."""
     (manager,) = World(1).members
     with DataLoader(
         manager,
@@ -194,8 +194,8 @@ def test_a_broken_sample_is_raised_when_its_turn_comes(num_workers: int) -> None
         assert next(it)[:, 0].tolist() == [6, 7]
 
 
-def test_loading_leaves_the_global_random_numbers_alone() -> None:
-    """They decide about dropout: a replica that restarts its workers must not go astray from the others."""
+def test_loading_does_not_advance_the_global_generator() -> None:
+    """It controls dropout, so a replica that restarts its workers must stay in step with its peers."""
     torch.manual_seed(5)
     expected = torch.rand(3)
     torch.manual_seed(5)
@@ -263,7 +263,7 @@ KILLED = """
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_a_worker_does_not_outlive_its_killed_trainer() -> None:
-    """It holds copies of the trainer's sockets: peers would wait for a process that is gone."""
+    """The worker holds copies of the trainer's sockets, so peers would wait for a dead process."""
     here = str(Path(__file__).parent)
     trainer = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(KILLED), here], stdout=subprocess.PIPE, text=True
@@ -275,7 +275,7 @@ def test_a_worker_does_not_outlive_its_killed_trainer() -> None:
         trainer.send_signal(signal.SIGKILL)
         trainer.wait()
         deadline = time.monotonic() + 3
-        # End of file: nobody holds the pipe any more, the worker included.
+        # End of file: no process holds the pipe any more, including the worker.
         os.set_blocking(trainer.stdout.fileno(), False)
         while time.monotonic() < deadline:
             try:
@@ -283,4 +283,4 @@ def test_a_worker_does_not_outlive_its_killed_trainer() -> None:
                     return
             except BlockingIOError:
                 time.sleep(0.005)
-    pytest.fail(f"worker {worker} still lives")
+    pytest.fail(f"worker {worker} is still alive")

@@ -1,4 +1,4 @@
-"""Samples that are dealt ahead: each of them once, whoever comes, goes, or is slow."""
+"""Samples that are assigned ahead are each used once, even if members join, leave or are slow."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from ftkit.errors import JobMismatch
 
 events = st.lists(
     st.tuples(
-        st.sets(st.sampled_from("abcde"), min_size=1),  # who is a member
-        st.lists(st.integers(0, 30), min_size=5, max_size=5),  # what each has drawn since the round before
-        st.integers(0, 40),  # what each wants to hold
+        st.sets(st.sampled_from("abcde"), min_size=1),  # the members
+        st.lists(st.integers(0, 30), min_size=5, max_size=5),  # samples drawn since the last round
+        st.integers(0, 40),  # how many samples each member wants to hold
     ),
     max_size=25,
 )
@@ -52,38 +52,38 @@ def test_each_sample_is_done_once(story: list[tuple[set[str], list[int], int]], 
     assert done == Counter(range(total))
 
 
-def test_the_end_is_shared_evenly() -> None:
-    """Else the first member would train on what is left, and the others wait."""
+def test_the_last_samples_are_shared_evenly() -> None:
+    """Otherwise the first member would train on all remaining samples while its peers wait."""
     deal = Deal(StreamPosition(90)).next({name: Report(0, 40) for name in "abc"}, 100)
     assert sorted(num_positions(spans) for spans in deal.held.values()) == [3, 3, 4]
     assert not deal.finished(100)
 
 
-def test_at_the_end_nobody_is_dealt_less_than_a_batch_but_for_one() -> None:
-    """A single sample is too little for a BatchNorm."""
+def test_at_the_end_at_most_one_member_gets_less_than_a_batch() -> None:
+    """A single sample is too few for BatchNorm."""
     for left, parts in ((41, [8, 16, 17]), (50, [16, 16, 18]), (9, [0, 0, 9])):
         reports = {name: Report(0, 16, batch=8) for name in "abc"}
         deal = Deal(StreamPosition(100 - left)).next(reports, 100)
         assert [num_positions(deal.held[name]) for name in "abc"] == parts
 
 
-def test_the_last_batch_that_a_member_draws_is_no_single_sample() -> None:
+def test_the_last_batch_of_a_member_has_more_than_one_sample() -> None:
     dealer = Dealer("a", 1, lambda: None).open(Stream(33), batch_size=8, group_rank=0, group_world_size=1)
     dealer.adopt(Dealt(Deal().next({"a": Report(0, 33, batch=8)}, 33), (34, 1)))
     draws = [dealer.draw() for _ in range(5)]
     assert [draw.num_mine for draw in draws if draw] == [8, 8, 8, 7, 2]
 
 
-def test_an_endless_stream_gives_what_is_wanted() -> None:
+def test_an_endless_stream_assigns_as_many_samples_as_requested() -> None:
     deal = Deal().next({"a": Report(0, 10), "b": Report(0, 5)}, None)
     assert deal.held == {"a": ((0, 10),), "b": ((10, 15),)}
     deal = deal.next({"b": Report(2, 8)}, None)
-    assert deal.held == {"b": ((12, 15), (0, 5))}, "what was given back comes first"
+    assert deal.held == {"b": ((12, 15), (0, 5))}, "returned samples come first"
     assert deal.trained() == StreamPosition(15, ((0, 10), (12, 15)))
 
 
-def test_the_place_in_another_stream_is_refused() -> None:
-    """As without local training: positions of one order mean other samples in another."""
+def test_a_position_in_another_stream_is_refused() -> None:
+    """As in synchronous training, the same positions denote other samples in another order."""
 
     def dealer(stream: Stream) -> Dealer:
         return Dealer("a", 1, lambda: None).open(stream, batch_size=4, group_rank=0, group_world_size=1)

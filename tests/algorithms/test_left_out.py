@@ -1,4 +1,4 @@
-"""A script catches an exception of one batch and goes on: nobody hangs, and each sample is accounted for."""
+"""A script catches an exception in one batch and continues: no replica hangs, and no sample is lost."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LENGTH = 37
 
 
 class OutOfMemory(RuntimeError):
-    """What the scripts here catch."""
+    """The exception that these scripts catch."""
 
 
 class Breakable(nn.Module):
@@ -52,7 +52,7 @@ class Breakable(nn.Module):
 
 
 class Script:
-    """What a replica trains with, and what it has trained on in committed steps."""
+    """A replica's training objects, and the samples of its committed steps."""
 
     def __init__(self, manager: ftkit.Manager, *, by_hooks: bool = False, **options: Any) -> None:
         """`by_hooks`: average as sharded models do."""
@@ -86,10 +86,10 @@ class Script:
 
 
 @pytest.mark.parametrize(("clears", "by_hooks"), [("first", False), ("last", False), ("last", True)])
-def test_a_batch_that_one_replica_leaves_out_is_trained_on_after_all(
+def test_a_batch_that_one_replica_leaves_out_is_trained_on_later(
     replicas: Replicas, clears: str, by_hooks: bool
 ) -> None:
-    """Wherever the exception was raised, twice in a row, and in the last batch of all."""
+    """This holds wherever the exception is raised, for two failures in a row, and for the last batch."""
     places = {
         1: "before", 4: "before", 6: "forward", 7: "backward", 9: "after", 11: "backward", 12: "backward",
     }  # fmt: skip
@@ -127,7 +127,7 @@ def test_a_batch_that_one_replica_leaves_out_is_trained_on_after_all(
 def test_a_batch_left_out_after_its_backward_pass_is_noticed_without_a_loader(
     replicas: Replicas, at: int
 ) -> None:
-    """The others vote already; `timeout` is longer than this test may take."""
+    """The peers are already voting, and `timeout` is longer than this test may take."""
 
     def run(manager: ftkit.Manager, i: int) -> tuple[int, int]:
         script, left_out = Script(manager), 0
@@ -135,7 +135,7 @@ def test_a_batch_left_out_after_its_backward_pass_is_noticed_without_a_loader(
             script.optimizer.zero_grad()
             script.net(torch.ones(1, 1)).sum().backward()
             if i == at and manager.current_step() == 2 and not left_out:
-                left_out += 1  # its loss was no number, say
+                left_out += 1  # for example, because its loss was NaN
                 continue
             script.optimizer.step()
         return manager.current_step(), left_out
@@ -143,10 +143,10 @@ def test_a_batch_left_out_after_its_backward_pass_is_noticed_without_a_loader(
     assert replicas(2, run, timeout=200.0) == [(4, int(at == 0)), (4, int(at == 1))]
 
 
-def test_replicas_that_leave_out_the_same_batch_are_not_taken_for_ones_that_accumulate(
+def test_replicas_that_leave_out_the_same_batch_are_not_mistaken_for_accumulating(
     replicas: Replicas,
 ) -> None:
-    """Else the next batch that one of them leaves out keeps it in a reduction, while the other votes."""
+    """Otherwise the next left-out batch would keep one replica in a reduction while its peer votes."""
 
     def train(manager: ftkit.Manager, i: int) -> Any:
         script, begun = Script(manager), time.monotonic()
@@ -168,7 +168,7 @@ def test_replicas_that_leave_out_the_same_batch_are_not_taken_for_ones_that_accu
 def test_a_sample_that_always_fails_is_skipped_and_counted(
     replicas: Replicas, says_so: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whoever gets it: on its own after some attempts, or when the script says so."""
+    """Any replica skips it: automatically after some attempts, or when the script calls `skip()`."""
     caplog.set_level(logging.ERROR)
 
     def train(manager: ftkit.Manager, i: int) -> Any:
@@ -197,7 +197,7 @@ def test_a_sample_that_always_fails_is_skipped_and_counted(
 
 
 def accumulate(manager: ftkit.Manager, within: Callable[[Script, int], Any], *, by_hooks: bool) -> Any:
-    """Accumulate by hand: four batches, and at the end of the data what is left."""
+    """Accumulate by hand: four batches, and the remaining ones at the end of the data."""
     script = Script(manager, epochs=1, by_hooks=by_hooks)
     script.optimizer.zero_grad()
     for count, x in enumerate(script.loader, 1):
@@ -215,9 +215,9 @@ def accumulate(manager: ftkit.Manager, within: Callable[[Script, int], Any], *, 
 def test_gradients_that_were_only_accumulated_are_averaged_before_the_vote(
     replicas: Replicas, way: str, by_hooks: bool
 ) -> None:
-    """Nothing tells a script that accumulates by hand that this batch is the last one.
+    """A script that accumulates by hand cannot know that a batch is the last one.
 
-    Who does so without `no_sync()` sends more than need be, and is not taken for one that leaves batches out.
+    Without `no_sync()` it sends more than necessary, but must not be mistaken for leaving batches out.
     """
 
     def no_sync(script: Script, count: int) -> Any:
@@ -232,10 +232,10 @@ def test_gradients_that_were_only_accumulated_are_averaged_before_the_vote(
 
 
 @pytest.mark.parametrize("unscales", [False, True])
-def test_an_infinity_in_what_was_only_accumulated_lowers_the_loss_scale_on_all(
+def test_an_infinity_in_accumulated_gradients_lowers_the_loss_scale_on_all_replicas(
     replicas: Replicas, unscales: bool
 ) -> None:
-    """One replica alone has it in its own gradients; what counts are the averages."""
+    """Only one replica has the infinity in its own gradients, but the averages decide."""
 
     def train(manager: ftkit.Manager, i: int) -> Any:
         script = Script(manager, epochs=1)
@@ -256,8 +256,8 @@ def test_an_infinity_in_what_was_only_accumulated_lowers_the_loss_scale_on_all(
     assert first[0] == 4.0
 
 
-def test_who_clears_its_gradients_after_the_last_step_waits_for_nobody(replicas: Replicas) -> None:
-    """The others may have left by then, and another step would need as many as there were."""
+def test_zero_grad_after_the_last_step_does_not_wait_for_peers(replicas: Replicas) -> None:
+    """The peers may have left by then, and another step would need all of them."""
     gone = threading.Event()
 
     def train(manager: ftkit.Manager, i: int) -> int:
@@ -267,7 +267,7 @@ def test_who_clears_its_gradients_after_the_last_step_waits_for_nobody(replicas:
             script.step()
             if i == 1 and script.loader.finished:
                 gone.wait(60.0)
-                time.sleep(0.5)  # the news that the other has left has come
+                time.sleep(0.5)  # until the peer's departure is known
             script.optimizer.zero_grad()
         if i == 0:
             manager.shutdown()
@@ -279,12 +279,12 @@ def test_who_clears_its_gradients_after_the_last_step_waits_for_nobody(replicas:
 
 
 @pytest.mark.parametrize("slow", [0, 1])
-def test_who_counts_the_steps_that_it_begins_ends_after_the_others_have(
+def test_a_replica_that_begins_a_step_after_its_peers_have_finished_exits(
     replicas: Replicas, slow: int, etcd_url: str, job: str
 ) -> None:
-    """It saves the result, say, and would wait for others to begin a step that none of them makes.
+    """For example, it saves the result, and would then wait for a step that no peer begins.
 
-    That all have finished stays written down, whoever was the last.
+    The record that the job has finished remains, whichever replica was the last.
     """
     gone = threading.Event()
 
@@ -296,7 +296,7 @@ def test_who_counts_the_steps_that_it_begins_ends_after_the_others_have(
             optimizer.step()
             if i == slow and manager.current_step() == 3:
                 gone.wait(60.0)
-                time.sleep(0.5)  # the news that the other has left has come
+                time.sleep(0.5)  # until the peer's departure is known
         manager.shutdown()
         gone.set()
         return manager.current_step()
@@ -306,8 +306,8 @@ def test_who_counts_the_steps_that_it_begins_ends_after_the_others_have(
         assert etcd.get(f"/ftkit/{job}/finished") is not None
 
 
-def test_a_batch_left_out_after_a_failure_is_not_taken_for_one_of_several(replicas: Replicas) -> None:
-    """Else this replica would be further in the data than the others, and leave them before the end."""
+def test_a_batch_left_out_after_a_failure_is_not_mistaken_for_accumulation(replicas: Replicas) -> None:
+    """Otherwise this replica would be ahead of its peers in the data, and would leave before the end."""
 
     def train(manager: ftkit.Manager, i: int) -> Any:
         script, fails = Script(manager), ["before", "after"] if i else []
@@ -329,8 +329,10 @@ def test_a_batch_left_out_after_a_failure_is_not_taken_for_one_of_several(replic
 
 
 @pytest.mark.parametrize("fails_at", ["forward 0", "after 0", "after 1"])
-def test_who_begins_a_round_anew_stays_where_the_others_are(replicas: Replicas, fails_at: str) -> None:
-    """It accumulates by hand, and drops what it has: then it draws more than they do in that step."""
+def test_a_replica_that_restarts_its_accumulation_stays_at_the_position_of_its_peers(
+    replicas: Replicas, fails_at: str
+) -> None:
+    """It accumulates by hand and discards its gradients, so it draws more batches than its peers."""
 
     def train(manager: ftkit.Manager, i: int) -> Any:
         script, fails, number = Script(manager, epochs=12), [fails_at] if i else [], 0
@@ -359,7 +361,7 @@ def test_who_begins_a_round_anew_stays_where_the_others_are(replicas: Replicas, 
 
 
 def test_several_batches_may_go_through_the_model_at_once(replicas: Replicas) -> None:
-    """Each was taken for one that is left out, and given back, though all of them are trained on."""
+    """All of these batches are trained on, so none may be given back as left out."""
 
     def train(manager: ftkit.Manager, i: int) -> Any:
         script, fails = Script(manager, epochs=8), i == 1
@@ -380,7 +382,7 @@ def test_several_batches_may_go_through_the_model_at_once(replicas: Replicas) ->
 
 
 class ByHand(Script):
-    """Accumulates three passes in each step, and notes which samples were in those that count."""
+    """Accumulate three passes in each step, and record the samples of the committed steps."""
 
     def run(self, way: str = "", *, fails_at: int = 0) -> Counter[int]:
         self.net.train(way != "in eval mode")
@@ -410,8 +412,8 @@ class ByHand(Script):
 
 
 @pytest.mark.parametrize("way", ["checkpoint", "metrics", "two at once"])
-def test_a_batch_needs_no_pass_forward_for_each_one_back(way: str) -> None:
-    """A checkpoint computes anew in the backward pass: that was taken for a batch without a gradient."""
+def test_a_batch_does_not_need_one_forward_pass_per_backward_pass(way: str) -> None:
+    """Activation checkpointing recomputes in the backward pass, which must not look like a lost gradient."""
     with ftkit.Manager(alone=True) as manager:
         script = ByHand(manager)
         assert script.run(way) == Counter(dict.fromkeys(range(LENGTH), 2))
@@ -420,20 +422,20 @@ def test_a_batch_needs_no_pass_forward_for_each_one_back(way: str) -> None:
 
 @pytest.mark.parametrize("fails_at", [4, 5, 6])
 @pytest.mark.parametrize("way", ["", "two at once", "in eval mode"])
-def test_a_batch_that_fails_before_its_forward_pass_comes_again(way: str, fails_at: int) -> None:
-    """It was counted as trained on when it was the first of its step."""
+def test_a_batch_that_fails_before_its_forward_pass_is_drawn_again(way: str, fails_at: int) -> None:
+    """It must not count as trained on, even if it is the first batch of its step."""
     with ftkit.Manager(alone=True) as manager:
         assert ByHand(manager).run(way, fails_at=fails_at) == Counter(dict.fromkeys(range(LENGTH), 2))
 
 
-def test_what_one_replica_leaves_out_in_the_first_step_comes_again(replicas: Replicas) -> None:
-    """Nobody knows yet how many batches the script gives its model at once; the others do otherwise."""
+def test_a_batch_that_one_replica_leaves_out_in_the_first_step_is_drawn_again(replicas: Replicas) -> None:
+    """It is not yet known how many batches the script passes to its model at once, but the peers differ."""
     first, second = replicas(2, lambda manager, i: ByHand(manager).run(fails_at=i))
     assert first + second == Counter(dict.fromkeys(range(LENGTH), 2))
 
 
-def test_a_batch_without_a_pass_is_missed_though_another_one_had_two() -> None:
-    """Two wrapped models tell of each pass."""
+def test_a_batch_without_a_pass_is_detected_although_another_batch_had_two() -> None:
+    """Two wrapped models report each pass."""
     with ftkit.Manager(alone=True) as manager:
         script = Script(manager, accumulate=3)
         head = ftkit.DistributedDataParallel(manager, nn.Linear(1, 1))

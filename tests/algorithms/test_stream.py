@@ -1,4 +1,4 @@
-"""The arithmetic of who takes which sample."""
+"""The arithmetic that assigns samples to ranks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def flat(spans: Iterable[Span]) -> list[int]:
 
 @st.composite
 def places(draw: st.DrawFn) -> StreamPosition:
-    """A place with up to three holes."""
+    """A position with up to three holes."""
     edges = sorted(draw(st.sets(st.integers(0, 40), max_size=6)))
     holes = tuple(zip(edges[::2], edges[1::2], strict=False))
     return StreamPosition(draw(st.integers(edges[-1] if edges else 0, 60)), holes)
@@ -45,7 +45,7 @@ def test_the_shares_of_a_batch_are_disjoint_whole_and_nearly_equal(
     full = batch_size * shares
     number = min(full, len(to_do)) - (batch_size > 2 and len(to_do) == full + 1)
     assert taken == to_do[:number], "never is a single sample left"
-    # Of the last batch some may take none, rather than a single sample.
+    # In the last batch a rank may take no sample instead of a single one.
     counts = [d.num_mine for d in draws if d.num_mine or d.least == 1]
     assert max(counts) - min(counts) <= 1
     assert max(counts) <= batch_size
@@ -69,7 +69,7 @@ def test_the_shares_of_a_batch_are_disjoint_whole_and_nearly_equal(
         assert again.without(()) == again
 
 
-def test_draws_that_follow_each_other_cover_the_stream() -> None:
+def test_consecutive_draws_cover_the_stream() -> None:
     draw: Draw | None = Draw.at(
         StreamPosition(5, ((1, 2), (3, 4))), batch_size=3, shares=2, share=1, total=20
     )
@@ -84,8 +84,8 @@ def test_draws_that_follow_each_other_cover_the_stream() -> None:
     ]
 
 
-def test_few_samples_in_a_step_come_to_the_end_too() -> None:
-    """With room for more in a rank's batch: the last but one is not shortened to nothing."""
+def test_a_stream_with_few_samples_per_step_reaches_its_end() -> None:
+    """The second to last batch must not be shortened to nothing when a rank could take more samples."""
     draw: Draw | None = Draw.at(StreamPosition(), batch_size=8, size=1, shares=1, share=0, total=4)
     seen = []
     while draw is not None and len(seen) < 9:
@@ -95,7 +95,7 @@ def test_few_samples_in_a_step_come_to_the_end_too() -> None:
 
 
 @given(st.integers(1, 40), st.integers(0, 2**62), st.data())
-def test_every_data_epoch_is_a_permutation_and_runs_may_cross_its_border(
+def test_every_epoch_is_a_permutation_and_a_batch_may_span_two_epochs(
     length: int, seed: int, data: st.DataObject
 ) -> None:
     stream = Stream(length, seed=seed)
@@ -108,7 +108,7 @@ def test_every_data_epoch_is_a_permutation_and_runs_may_cross_its_border(
 
 
 def test_seed_and_data_epoch_each_change_the_order() -> None:
-    """Added up, seed 1 in epoch 0 would repeat seed 0 in epoch 1."""
+    """If they were added, seed 1 in epoch 0 would repeat seed 0 in epoch 1."""
     n = 50
     orders = [
         tuple(Stream(n, seed=seed).indices([(e * n, (e + 1) * n)])) for seed in range(3) for e in range(3)

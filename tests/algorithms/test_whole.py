@@ -1,4 +1,4 @@
-"""The pieces together, on real processes with a real etcd."""
+"""The loader, the optimizer and the manager together, in real processes with a real etcd."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ pytestmark = pytest.mark.usefixtures("fork_server")
 LENGTH = 601
 DEADLINE_S = 90.0
 SIZE = 13
-"""Samples of a step of a fixed size: not a multiple of any number of replicas."""
+"""The global batch size, which is not a multiple of any number of replicas."""
 BAD_EVERY = 97
 HARD = {"workers": 1, "epochs": 3, "accumulate": 2, "fails-every": 23, "bad-every": BAD_EVERY}
-"""All that may go wrong with samples, together."""
+"""All options that inject faults into the data, combined."""
 
 
 class Trainer:
-    """A replica's process and what it has said."""
+    """A replica's process and its output."""
 
     def __init__(self, log: Path, arguments: list[str]) -> None:
         self.log = log
@@ -60,7 +60,7 @@ def wait_for(condition: Callable[[], bool], what: str) -> None:
 
 
 class Job:
-    """Three replicas, one of which is killed and started again while the others train."""
+    """Three replicas, one of which is killed and restarted while the others train."""
 
     def __init__(
         self, folder: Path, etcd: str, job: str, stack: ExitStack, length: int = LENGTH, **options: int
@@ -98,7 +98,7 @@ class Job:
         self.wait_for_three(rank)
 
     def finish(self) -> dict[str, Any]:
-        """Let all train to the end of the data; return what they say then, which is the same."""
+        """Train to the end of the data, and return the final report, which all replicas share."""
         self.hurry.touch()
         running = self.running
         wait_for(lambda: all(t.process.poll() is not None for t in running), "the end of the data")
@@ -110,10 +110,10 @@ class Job:
 
 
 def check_samples(three: Job, end: dict[str, Any]) -> None:
-    """Each sample was trained on once in each of three data epochs, or skipped with a bad one."""
+    """Check that each sample was trained on once per epoch, or skipped along with a bad sample."""
     trained = Counter(i for t in three.started for row in t.rows("committed") for i in row["committed"])
     unloaded = {i for t in three.started for row in t.rows("unloaded") for i in row["unloaded"]}
-    # What was killed between the vote and its report has trained on its last batch, and could not say so.
+    # A replica that was killed between the vote and its report has trained on an unreported batch.
     silent = [i for t in three.killed for row in t.rows("drawn")[-1:] for i in row["drawn"]]
     missing = Counter(dict.fromkeys(range(three.length), 3))
     missing.subtract(trained)
@@ -127,12 +127,12 @@ def check_samples(three: Job, end: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_each_sample_is_trained_on_once_though_a_replica_is_killed_and_comes_back(
+def test_each_sample_is_trained_on_once_although_a_replica_is_killed_and_rejoins(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:
-    """Three data epochs over three replicas, one of which dies and heals; all end with the same bits.
+    """Three replicas train for three epochs and end with identical weights; one of them dies and heals.
 
-    All accumulate gradients, now and then leave out a step for an exception of their own, and skip samples
+    All replicas accumulate gradients, sometimes leave out a step because of an exception, and skip samples
     that cannot be loaded.
     """
     with ExitStack() as stack:
@@ -163,7 +163,7 @@ def test_each_sample_is_trained_on_once_through_many_kills(
 def course(
     folder: Path, etcd: str, job: str, *, kills: int, epochs: int
 ) -> tuple[dict[int, float], torch.Tensor]:
-    """Train while replicas die and come back; return the loss after each step, and the last weights."""
+    """Train while replicas die and rejoin; return the loss after each step, and the last weights."""
     folder.mkdir()
     with ExitStack() as stack:
         three = Job(folder, etcd, job, stack, workers=0, epochs=epochs, **{"global-batch-size": SIZE})
@@ -178,7 +178,7 @@ def course(
 
 
 def course_of_one(epochs: int) -> tuple[dict[int, float], torch.Tensor]:
-    """Train on the same samples in each step, in one process without ftkit: another order of summation."""
+    """Train on the same samples in each step, in one process without ftkit, which sums in another order."""
     model, optimizer, data = build(LENGTH)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: 1 / (1 + n / 100))
     stream, total, losses = Stream(LENGTH, epochs=epochs), epochs * LENGTH, {}
@@ -202,10 +202,10 @@ def difference(
 
 
 @pytest.mark.slow
-def test_with_a_global_batch_size_nobody_can_tell_who_was_there(
+def test_with_a_global_batch_size_the_weights_do_not_depend_on_the_membership(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:
-    """The weights are those of one process that takes the same samples in each step, up to rounding."""
+    """The weights equal those of one process that takes the same samples in each step, up to rounding."""
     killed = course(tmp_path / "killed", etcd_url, job, kills=2, epochs=7)
     assert len(killed[0]) >= 300
     assert max(difference(killed, course_of_one(7))) < 1e-9
@@ -213,10 +213,10 @@ def test_with_a_global_batch_size_nobody_can_tell_who_was_there(
 
 @pytest.mark.timeout(1800)
 @pytest.mark.long
-def test_a_run_with_twenty_kills_and_joins_takes_the_course_of_one_without(
+def test_a_run_with_twenty_kills_and_joins_matches_a_run_without_faults(
     tmp_path: Path, etcd_url: str, job: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """They differ by no more than one process does that adds up the same numbers in another order."""
+    """The runs differ by no more than two single-process runs that sum in different orders."""
     killed = course(tmp_path / "killed", etcd_url, job, kills=20, epochs=30)
     calm = course(tmp_path / "calm", etcd_url, f"{job}-calm", kills=0, epochs=30)
     found, other_order = difference(killed, calm), difference(calm, course_of_one(30))

@@ -1,4 +1,4 @@
-"""What a framework has prepared for a script's own loop: passes, accumulation, schedules, a checkpoint."""
+"""The objects that a framework prepares for a script's own loop: epochs, schedules and checkpoints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ftkit.frameworks.prepared import Prepared
 
 
 def train(num_epochs: int, *, by_hand: bool = True, fails: tuple[int, ...] = (), state: Any = None) -> Any:
-    """Return the samples of each pass's committed steps, and the rate after each step."""
+    """Return the committed samples of each epoch, and the learning rate after each step."""
     torch.manual_seed(0)
     prepared = Prepared(alone=True, min_replicas=1)
     model = torch.nn.Linear(1, 1)
@@ -47,14 +47,14 @@ def train(num_epochs: int, *, by_hand: bool = True, fails: tuple[int, ...] = (),
                 drawn = []
                 optimizer.zero_grad()
             model.eval()
-            assert len(list(loader)) == len(loader) == 8, "all data, on each replica"
+            assert len(list(loader)) == len(loader) == 8, "each replica evaluates on all data"
             model.train()
     return passes, rates, prepared.state_dict(), model.state_dict()
 
 
 @pytest.mark.parametrize("fails", [(), (1, 3, 5)])
-def test_a_loop_is_a_pass_whatever_fails(fails: tuple[int, ...]) -> None:
-    """Also when the last step of a pass fails, and though the script steps its schedule each time."""
+def test_a_loop_is_one_epoch_even_if_steps_fail(fails: tuple[int, ...]) -> None:
+    """This includes the last step of an epoch, and a script that steps its schedule after each failure."""
     passes, rates, _, weights = train(2, fails=fails)
     assert [sorted(found) for found in passes] == [list(range(16))] * 2
     assert passes[0] != passes[1]
@@ -62,7 +62,7 @@ def test_a_loop_is_a_pass_whatever_fails(fails: tuple[int, ...]) -> None:
     assert all(torch.equal(one, weights[name]) for name, one in train(2)[3].items())
 
 
-def test_it_goes_on_from_a_checkpoint() -> None:
+def test_training_resumes_from_a_checkpoint() -> None:
     *_, state, _ = train(1)
     assert train(3, state=state)[0] == train(3)[0][1:]
 
@@ -72,8 +72,8 @@ def test_a_script_that_accumulates_without_no_sync_makes_the_same_steps() -> Non
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_step_that_began_in_the_last_pass_may_fail(fails: bool) -> None:
-    """Five batches, two in a step: what is left over comes again then, and must not end the next loop."""
+def test_a_step_that_began_in_the_previous_epoch_may_fail(fails: bool) -> None:
+    """With five batches and two per step, the leftover batch is repeated and must not end the next loop."""
     prepared = Prepared(alone=True, min_replicas=1)
     model, numbers = torch.nn.Linear(1, 1), []
     prepared.model(model)
@@ -91,7 +91,7 @@ def test_a_step_that_began_in_the_last_pass_may_fail(fails: bool) -> None:
                         manager.report_error(RuntimeError("on purpose"))
                     optimizer.step()
                     optimizer.zero_grad()
-    assert numbers == ([5, 8, 5, 5] if fails else [5] * 4), "three batches come again"
+    assert numbers == ([5, 8, 5, 5] if fails else [5] * 4), "three batches are repeated"
 
 
 class Rows(IterableDataset):
