@@ -5,8 +5,9 @@ Importing torch takes one core about 3 s, and a fork takes 0.1 s. Inside `forkin
 is an ordinary child of the caller: pipes, signals, exit codes and /proc behave as they do after `exec`. A
 launcher that is started in this way forks its trainers too.
 
-Two things differ from a cold start. Whatever torch reads from the environment during its import is the same
-in all processes, and so is the hash seed of processes that come from one server.
+Three things differ from a cold start, so tests of them must not use the server. Whatever torch reads from the
+environment during its import is the same in all processes. Processes from one server share a hash seed. The
+global objects of the imported modules are not destroyed at exit.
 """
 
 from __future__ import annotations
@@ -290,6 +291,18 @@ def _run(command: list[str]) -> None:
         exec(compile(Path(first).read_bytes(), main.__file__, "exec", dont_inherit=True), vars(main))
 
 
+def _shorten_exit() -> None:
+    """Keep children from tearing down what the server has imported, which takes longer than most tests.
+
+    Python still finalizes as usual: it joins threads, runs `atexit` and destroys the script's objects.
+    """
+    imported = [dict(getattr(module, "__dict__", ())) for module in list(sys.modules.values())]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(imported))
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # skips the destructors of torch's static C++ objects
+        libc.on_exit(libc._exit, None)
+
+
 def _main() -> None:
     connection = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "rb") as nothing:
@@ -297,6 +310,7 @@ def _main() -> None:
     gc.disable()  # saves a quarter of the time for the imports
     for module in sys.argv[2:]:
         importlib.import_module(module)
+    _shorten_exit()
     gc.freeze()  # otherwise the collector of each child would write to all these objects, and so copy them
     gc.enable()
     _run(_serve(connection))
