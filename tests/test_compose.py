@@ -159,7 +159,9 @@ def test_the_dashboard_is_shown_to_this_machine_alone():
 def test_the_image_is_built_from_files_that_exist_and_are_sent():
     dockerfile = (ROOT / "Dockerfile").read_text(encoding="utf-8")
     ignore = (ROOT / ".dockerignore").read_text(encoding="utf-8").split()
-    for line in re.findall(r"^COPY (.+)$", dockerfile, flags=re.M):
+    copies = re.findall(r"^COPY (.+)$", dockerfile, flags=re.M)
+    assert copies
+    for line in copies:
         for name in line.split()[:-1]:
             assert (ROOT / name).exists(), name
             assert f"!{name}" in ignore, name

@@ -5,6 +5,7 @@ Run as a program, it writes the table in docs/settings.md anew.
 
 import ast
 import importlib
+import inspect
 import os
 import re
 import shlex
@@ -16,7 +17,7 @@ import pytest
 import yaml
 
 from ftkit.cli import main as cli
-from ftkit.config import FIELDS
+from ftkit.config import FIELDS, Settings
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
@@ -73,8 +74,11 @@ def test_the_table_of_settings_is_current():
 
 
 def test_the_table_has_a_line_for_every_setting():
-    lines = settings_table().splitlines()
-    assert len(lines) == 2 + len(FIELDS)
+    """The page is compared with the attributes of `Settings`, not with the list that generates it."""
+    lines = split_settings()[1].splitlines()
+    documented = [line.split("|")[1].strip(" `") for line in lines[2:]]
+    attributes = {name for base in Settings.__mro__ for name in inspect.get_annotations(base)}
+    assert sorted(documented) == sorted(name for name in attributes if not name.startswith("_"))
     assert all(line.count("|") == 5 for line in lines)
     assert all(field.help for field in FIELDS)
 

@@ -5,9 +5,11 @@ the file, the line and the import.
 """
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -61,6 +63,11 @@ ENVIRONMENT = {
 }
 """Modules that touch the environment, with the reason."""
 
+ENVIRONMENT_WRITERS = {"ftkit.groups.torch_nccl", "ftkit.lab.bench.trainer"}
+"""The modules among those that may also change the environment."""
+
+WRITING_CALL = re.compile(r"(os\.)?(environb?\.(update|setdefault|pop|popitem|clear)|putenv|unsetenv)")
+
 STDLIB = sys.stdlib_module_names
 
 
@@ -77,7 +84,14 @@ class Import(NamedTuple):
 
 
 def sources(*folders: str) -> list[Path]:
+    for folder in folders:
+        assert any((ROOT / folder).rglob("*.py")), f"{folder} has moved, so the test would check nothing"
     return sorted(p for folder in folders for p in (ROOT / folder).rglob("*.py"))
+
+
+@cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
 
 
 def module_name(path: Path) -> str:
@@ -90,7 +104,7 @@ def unit_of(module: str) -> str | None:
 
 
 def imports_of(path: Path) -> Iterator[Import]:
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield Import(path, node.lineno, alias.name, 0)
@@ -249,7 +263,7 @@ def test_importing_ftkit_is_cheap():
 
 
 def attribute_uses(path: Path, owner: str, names: set[str]) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes_of(path):
         if (
             isinstance(node, ast.Attribute)
             and isinstance(node.value, ast.Name)
@@ -270,22 +284,48 @@ def test_one_module_reads_the_environment():
     assert not wrong, "\n".join(wrong)
 
 
-def test_nobody_writes_the_environment():
-    wrong = []
-    for path in sources("ftkit", "transport", "scripts"):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            targets = node.targets if isinstance(node, ast.Assign | ast.Delete) else []
-            for target in targets:
-                if isinstance(target, ast.Subscript) and ast.unparse(target.value) == "os.environ":
-                    wrong.append(f"{path.relative_to(ROOT)}:{node.lineno}")
-    assert not wrong, "\n".join(wrong)
+def environment_writes(path: Path) -> list[int]:
+    """Return the lines on which a file changes the environment of its process."""
+    lines = set()
+    for node in nodes_of(path):
+        if isinstance(node, ast.Call):
+            is_write = WRITING_CALL.fullmatch(ast.unparse(node.func))
+        elif isinstance(node, ast.Subscript | ast.Attribute) and not isinstance(node.ctx, ast.Load):
+            is_write = re.match(r"(os\.)?environb?\b", ast.unparse(node))
+        else:
+            continue
+        if is_write:
+            lines.add(node.lineno)
+    return sorted(lines)
+
+
+def test_only_the_listed_modules_write_the_environment():
+    """A variable that ftkit sets also affects the user's own code and child processes."""
+    writers = {module_name(p) for p in sources("ftkit", "transport", "scripts") if environment_writes(p)}
+    assert writers == ENVIRONMENT_WRITERS
+
+
+def test_the_check_sees_every_way_to_write_the_environment(tmp_path):
+    writes = [
+        "os.environ['A'] = 'b'",
+        "os.environ['A'] += 'b'",
+        "del os.environ['A']",
+        "os.environ |= more",
+        "os.environ.update(more)",
+        "os.environ.setdefault('A', 'b')",
+        "environ.pop('A')",
+        "os.putenv('A', 'b')",
+    ]
+    path = tmp_path / "x.py"
+    path.write_text("\n".join([*writes, "a = os.environ['A'] + os.environ.get('B')"]))
+    assert environment_writes(path) == list(range(1, len(writes) + 1))
 
 
 def test_only_its_owner_assigns_the_record_of_passes():
     wrong = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in sources("ftkit")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        for node in nodes_of(path)
         if isinstance(node, ast.Attribute)
         and isinstance(node.ctx, ast.Store)
         and ast.unparse(node.value).endswith("passes")
@@ -299,7 +339,7 @@ def test_libraries_do_not_print():
     for path in sources("ftkit", "transport"):
         if FLOORS.get(unit_of(module_name(path)) or "", 0) >= 7:
             continue
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        for node in nodes_of(path):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "print":
                 wrong.append(f"{path.relative_to(ROOT)}:{node.lineno}")
     assert not wrong, "\n".join(wrong)

@@ -104,12 +104,20 @@ def test_it_only_shows(server: Server) -> None:
 
 
 @pytest.mark.parametrize(
-    "request_", [b"\x16\x03\x01\x02\x00\r\n\r\n", b"GET\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n"]
+    ("request_", "status"),
+    [
+        (b"\x16\x03\x01\x02\x00\r\n\r\n", b"400"),
+        (b"GET\r\n\r\n", b"400"),
+        (b"<script>\r\n\r\n", b"400"),
+        (b"GET / HTTP/9.9\r\n\r\n", b"505"),
+    ],
 )
-def test_nonsense_is_an_error_and_no_harm(server: Server, request_: bytes) -> None:
+def test_nonsense_is_an_error_and_no_harm(server: Server, request_: bytes, status: bytes) -> None:
     with raw(server, request_) as connection:
         answer = connection.makefile("rb").read()
-    assert b"<" not in answer.partition(b"\r\n\r\n")[2], "what was sent must not come back as markup"
+    body = answer.split(b"\r\n\r\n")[-1]  # without a valid HTTP version, the answer has no headers
+    assert body.startswith(status + b" ")
+    assert b"<" not in body, "what was sent must not come back as markup"
     assert ask(server, "/state.json")[0] == 200
 
 

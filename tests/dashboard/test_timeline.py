@@ -89,14 +89,10 @@ def test_what_happened_during_a_gap_is_caught_up() -> None:
 def test_values_that_cannot_be_read_do_not_end_it() -> None:
     timeline = Timeline("j", tickets=True)
     timeline.listed({})
-    for section in (
-        "epoch",
-        "members/t0",
-        "departed/t0",
-        "abort",
-        "control/drain/t0",
-        "tickets/t0",
-        "what/else",
-    ):
-        for moment in timeline.changed(P + section, b"\xff{"):
-            assert moment.text
+    others = ("epoch", "departed/t0", "abort", "control/drain/t0", "tickets/t0", "what/else")
+    assert [moment for section in others for moment in timeline.changed(P + section, b"\xff{")] == []
+    (unreadable,) = timeline.changed(f"{P}members/t0", b"\xff{")
+    assert (unreadable.event, unreadable.replica_id) == ("joined", "t0")
+    assert "cannot be read" in unreadable.text
+    (later,) = timeline.changed(f"{P}epoch", quorum(3))
+    assert (later.event, later.epoch) == ("epoch", 3)

@@ -39,7 +39,10 @@ def test_each_kind_comes_before_any_comes_again() -> None:
 
 
 def test_a_blink_is_shorter_than_the_lease_and_a_freeze_longer() -> None:
-    for fault in plan(7, seconds=3000.0, lease_ttl=4.0):
+    faults = plan(7, seconds=3000.0, lease_ttl=4.0)
+    assert any(fault.kind == "blink" for fault in faults)
+    assert any("freeze" in fault.kind for fault in faults)
+    for fault in faults:
         if fault.kind == "blink":
             assert 0 < fault.lasting < 4.0
         if "freeze" in fault.kind:
