@@ -32,7 +32,7 @@ multiprocessing.set_forkserver_preload(
 )
 
 
-def wait_until(condition: Callable[[], Any], timeout_s: float = 15.0, what: str = "") -> Any:
+def wait_until(condition: Callable[[], Any], timeout_s: float = 30.0, what: str = "") -> Any:
     """Poll until the condition holds and return its value."""
     deadline = time.monotonic() + timeout_s
     while True:

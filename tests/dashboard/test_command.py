@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.etcd.embedded import EtcdServer
+from tests.timing import limit
 
 
 def begin(tmp_path: Path, *words: str, **more: object) -> subprocess.Popen[str]:
@@ -48,6 +49,7 @@ def test_it_tells_its_address_and_ends_when_asked_to(tmp_path: Path, etcd_url: s
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_it_ends_at_once_when_etcd_is_away(tmp_path: Path, own_etcd: EtcdServer) -> None:
     with begin(tmp_path, "--json", "--listen", "127.0.0.1:0", "--etcd", own_etcd.url) as run:
         try:
@@ -63,7 +65,7 @@ def test_it_ends_at_once_when_etcd_is_away(tmp_path: Path, own_etcd: EtcdServer)
             began = time.monotonic()
             run.send_signal(signal.SIGTERM)
             assert run.wait(20) == 0
-            assert time.monotonic() - began < 3.0
+            assert time.monotonic() - began < limit(3.0)
             assert run.stderr.read() == ""  # type: ignore[union-attr]
         finally:
             run.kill()

@@ -17,6 +17,7 @@ from ftkit.etcd.embedded import EtcdCluster, EtcdServer
 from ftkit.etcd.ports import free_ports
 from tests.conftest import wait_until
 from tests.etcd.conftest import server_of
+from tests.timing import limit
 
 
 @pytest.fixture
@@ -145,6 +146,7 @@ class TestFailover:
     """Three servers; some of them die or freeze."""
 
     @pytest.mark.parametrize("how", ["kill", "freeze"])
+    @pytest.mark.timing
     def test_a_put_goes_on_when_a_server_is_lost(self, cluster: EtcdCluster, how: str, job: str):
         """A frozen server is worse than a dead one: its connections stay open and silent."""
         for server in cluster.servers:
@@ -163,7 +165,7 @@ class TestFailover:
             assert kv is not None
             assert kv.value == b"1"
             # If it was the leader, an election comes on top.
-            assert took < (9.0 if leads else 5.0)
+            assert took < limit(9.0 if leads else 5.0)
             if how == "freeze":
                 lost.thaw()
 

@@ -20,6 +20,7 @@ from ftkit.groups import ballots
 from ftkit.groups.ballots import BallotBox
 from ftkit.groups.store import RendezvousStore, split_address
 from tests.conftest import wait_until
+from tests.timing import limit
 
 Make = Callable[..., list[BallotBox]]
 
@@ -82,6 +83,7 @@ def test_a_ballot_may_hold_numbers_for_each_of_thousands_of_members(
     assert answers == [list(range(num))] * 2
 
 
+@pytest.mark.timing
 def test_abort_frees_a_vote_and_all_the_others(store: RendezvousStore, make: Make) -> None:
     """Whoever leaves closes its connections: nobody needs to be told by anyone else."""
     boxes = make(4, 30)
@@ -99,7 +101,7 @@ def test_abort_frees_a_vote_and_all_the_others(store: RendezvousStore, make: Mak
         return time.monotonic()
 
     *ends, begun = on_all(4, vote)
-    assert max(float(str(e)) for e in ends) - float(str(begun)) < 0.5
+    assert max(float(str(e)) for e in ends) - float(str(begun)) < limit(0.5)
     with pytest.raises(Aborted, match="enough"):
         boxes[3].highest([1])
 
@@ -178,6 +180,7 @@ def test_members_that_vote_on_different_things_get_an_error_at_once(
     assert time.monotonic() - begun < 10
 
 
+@pytest.mark.timing
 def test_abort_ends_a_configure_in_which_a_peer_never_comes(store: RendezvousStore, make: Make) -> None:
     box, aborted, late = make(3, 30)
     threading.Timer(0.2, box.abort, ("no more",)).start()
@@ -187,7 +190,7 @@ def test_abort_ends_a_configure_in_which_a_peer_never_comes(store: RendezvousSto
         box.configure(store.address, "never", 0, 2, timeout_s=30)
     with pytest.raises(Aborted, match="not even begun"):
         aborted.configure(store.address, "never", 0, 2, timeout_s=30)
-    assert time.monotonic() - begun < 2
+    assert time.monotonic() - begun < limit(2)
     with pytest.raises(GroupError, match="did not come"):
         late.configure(store.address, "never again", 0, 2, timeout_s=0.3)
 
@@ -266,6 +269,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.timing
 def test_the_death_of_a_peer_is_known_at_once_although_its_child_lives(
     store: RendezvousStore, make: Make
 ) -> None:
@@ -283,6 +287,6 @@ def test_the_death_of_a_peer_is_known_at_once_although_its_child_lives(
             begun = time.monotonic()
             with pytest.raises(GroupError):
                 box.highest([0])
-            assert time.monotonic() - begun < 2
+            assert time.monotonic() - begun < limit(2)
         finally:
             os.killpg(peer.pid, signal.SIGKILL)

@@ -21,9 +21,10 @@ from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.link import StoreLink
 from ftkit.groups.store import RendezvousStore
+from tests.timing import limit
 
 PROMPT_S = 1.0
-"""At once, as far as a busy machine lets one measure it; no test may wait for a timeout of 20 s or more."""
+"""The bound for what must happen immediately. The timeouts that must not be waited for are 20 s or more."""
 
 Peers = Callable[[int], list[Any]]
 _names = iter(range(10**6))
@@ -103,6 +104,7 @@ def test_gloos_thread_interrupts_nobody(peers: Peers, store: RendezvousStore) ->
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_all_survivors_are_freed_when_one_is_killed(peers: Peers, store: RendezvousStore) -> None:
     """gloo itself frees only the neighbours in the ring; rank 2 of 4 is not one of rank 0."""
     members = peers(4)
@@ -114,13 +116,14 @@ def test_all_survivors_are_freed_when_one_is_killed(peers: Peers, store: Rendezv
         waits.append(peer.tell("wait", name="data"))
     members[2].kill()
     aborts = [peer.tell("abort", name="data") for peer in survivors]
-    assert all(abort().took_s < PROMPT_S for abort in aborts)
+    assert all(abort().took_s < limit(PROMPT_S) for abort in aborts)
     answers = [wait(PROMPT_S) for wait in waits]
     assert {a.error for a in answers} <= {"Aborted", "GroupError"}
     form(survivors, store.address)
     assert totals(survivors) == [3.0] * 3
 
 
+@pytest.mark.timing
 def test_a_frozen_peer_holds_nobody_up(peers: Peers, store: RendezvousStore) -> None:
     """The frozen peer's connections stay open: no error would come before the timeout."""
     members = peers(3)
@@ -132,7 +135,7 @@ def test_a_frozen_peer_holds_nobody_up(peers: Peers, store: RendezvousStore) -> 
             peer.ask("start", name="data")
             waits.append(peer.tell("wait", name="data"))
         for peer in members[:2]:
-            assert peer.tell("abort", name="data", why="rank 2 is gone")().took_s < PROMPT_S
+            assert peer.tell("abort", name="data", why="rank 2 is gone")().took_s < limit(PROMPT_S)
         for wait in waits:
             answer = wait(PROMPT_S)
             assert answer.error == "Aborted"
@@ -145,12 +148,13 @@ def test_a_frozen_peer_holds_nobody_up(peers: Peers, store: RendezvousStore) -> 
     assert totals(members) == [3.0] * 3
 
 
+@pytest.mark.timing
 def test_a_waiting_recv_is_aborted(peers: Peers, store: RendezvousStore) -> None:
     members = peers(2)
     form(members, store.address)
     members[0].ask("start_recv", name="data", src=1)
     wait = members[0].tell("wait", name="data")
-    assert members[0].tell("abort", name="data")().took_s < PROMPT_S
+    assert members[0].tell("abort", name="data")().took_s < limit(PROMPT_S)
     assert wait(PROMPT_S).error == "Aborted"
 
 
@@ -173,6 +177,7 @@ def test_an_aborted_collective_no_longer_writes(peers: Peers, store: RendezvousS
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.005, 0.01, 0.02, 0.03, 0.04])
+@pytest.mark.timing
 def test_abort_ends_a_large_collective_at_any_moment(
     peers: Peers, store: RendezvousStore, pause_s: float
 ) -> None:
@@ -183,12 +188,13 @@ def test_abort_ends_a_large_collective_at_any_moment(
         peer.ask("start", name="data", numel=10_000_000)
     waits = [peer.tell("wait", name="data") for peer in members]
     threading.Event().wait(pause_s)  # the moment itself, not a condition
-    assert members[0].tell("abort", name="data")().took_s < PROMPT_S
+    assert members[0].tell("abort", name="data")().took_s < limit(PROMPT_S)
     assert waits[0](PROMPT_S).error in {"Aborted", ""}
-    assert members[1].tell("abort", name="data")().took_s < PROMPT_S
+    assert members[1].tell("abort", name="data")().took_s < limit(PROMPT_S)
     assert waits[1](PROMPT_S).error in {"Aborted", "GroupError", ""}
 
 
+@pytest.mark.timing
 def test_abort_ends_a_half_received_message(peers: Peers, store: RendezvousStore) -> None:
     """A heal by send and recv moves gigabytes; its source may freeze in the middle."""
     members = peers(2)
@@ -199,13 +205,14 @@ def test_abort_ends_a_half_received_message(peers: Peers, store: RendezvousStore
     try:
         threading.Event().wait(0.05)  # somewhere in the middle: the message is 200 MB long
         members[1].signal(signal.SIGSTOP)
-        assert members[0].tell("abort", name="data")().took_s < PROMPT_S
+        assert members[0].tell("abort", name="data")().took_s < limit(PROMPT_S)
         assert wait(PROMPT_S).error == "Aborted"
     finally:
         members[1].kill()
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_abort_ends_though_gloo_cannot_read_on(peers: Peers, store: RendezvousStore, tmp_path: Path) -> None:
     """One that fails in the middle of a neighbour's message leaves a connection that never closes."""
     members = peers(5)
@@ -214,7 +221,7 @@ def test_abort_ends_though_gloo_cannot_read_on(peers: Peers, store: RendezvousSt
     for answer in answers:
         said = answer(90)
         assert said.error == "", said.message
-        assert said.value < PROMPT_S
+        assert said.value < limit(PROMPT_S)
 
 
 def test_what_has_been_reduced_is_let_go(store: RendezvousStore) -> None:
@@ -289,13 +296,14 @@ def test_foreign_sockets_are_left_alone(peers: Peers, store: RendezvousStore) ->
         assert said.value == 0
 
 
+@pytest.mark.timing
 def test_collectives_after_an_abort_fail_at_once(peers: Peers, store: RendezvousStore) -> None:
     members = peers(2)
     form(members, store.address)
     members[0].ask("abort", name="data")
     answer = members[0].tell("sum", name="data")()
     assert answer.error == "Aborted"
-    assert answer.took_s < PROMPT_S
+    assert answer.took_s < limit(PROMPT_S)
     assert members[0].ask("error", name="data") == "Aborted"
     members[1].ask("abort", name="data")
 
@@ -316,6 +324,7 @@ def test_two_groups_of_one_process_are_independent(peers: Peers, store: Rendezvo
         peer.ask("abort", name=names[1])
 
 
+@pytest.mark.timing
 def test_the_error_names_the_peer_that_did_not_come(peers: Peers, store: RendezvousStore) -> None:
     (peer,) = peers(1)
     answer = peer.tell(
@@ -323,21 +332,23 @@ def test_the_error_names_the_peer_that_did_not_come(peers: Peers, store: Rendezv
     )()
     assert answer.error == "GroupError"
     assert "did not come within 0.5 s: 1, 2" in answer.message
-    assert answer.took_s < 0.5 + PROMPT_S
+    assert answer.took_s < limit(0.5 + PROMPT_S)
 
 
+@pytest.mark.timing
 def test_abort_ends_the_wait_for_a_peer_that_never_comes(peers: Peers, store: RendezvousStore) -> None:
     (peer,) = peers(1)
     configuring = peer.tell("configure", name="data", store=store.address, prefix="x", rank=0, size=2)
     with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet: it waits, as it should
         configuring(0.2)
-    assert peer.tell("abort", name="data")().took_s < PROMPT_S
+    assert peer.tell("abort", name="data")().took_s < limit(PROMPT_S)
     answer = configuring(PROMPT_S)
     assert answer.error == "Aborted"
     form([peer], store.address)
     assert totals([peer]) == [1.0]
 
 
+@pytest.mark.timing
 def test_abort_ends_the_wait_for_a_peer_that_breaks_off_while_connecting(peers: Peers) -> None:
     """gloo then waits for the peer to call, and there is no connection yet that could be cut."""
     (peer,) = peers(1)
@@ -352,7 +363,7 @@ def test_abort_ends_the_wait_for_a_peer_that_breaks_off_while_connecting(peers: 
         link.set("0/1", ours.replace(b"\x7f\x00\x00\x01", b"\x7f\x00\x00\x02"))
         with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet: it waits, as it should
             configuring(0.2)
-        assert peer.tell("abort", name="late")().took_s < PROMPT_S
+        assert peer.tell("abort", name="late")().took_s < limit(PROMPT_S)
         assert configuring(PROMPT_S).error == "Aborted"
         wait_until(lambda: peer.ask("usage")["threads"] <= threads)
         with pytest.raises(GroupError, match="rank 0 broke off"):
@@ -361,6 +372,7 @@ def test_abort_ends_the_wait_for_a_peer_that_breaks_off_while_connecting(peers: 
 
 
 @pytest.mark.parametrize("how", [signal.SIGSTOP, signal.SIGKILL])
+@pytest.mark.timing
 def test_abort_ends_a_rendezvous_whose_host_is_gone(peers: Peers, how: signal.Signals) -> None:
     peer, host = peers(2)
     address = host.ask("host")
@@ -368,11 +380,12 @@ def test_abort_ends_a_rendezvous_whose_host_is_gone(peers: Peers, how: signal.Si
     with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet
         configuring(0.2)
     host.signal(how)
-    assert peer.tell("abort", name="data")().took_s < PROMPT_S
+    assert peer.tell("abort", name="data")().took_s < limit(PROMPT_S)
     assert configuring(PROMPT_S).error in {"Aborted", "GroupError"}
     host.kill()
 
 
+@pytest.mark.timing
 def test_a_rendezvous_at_a_frozen_host_ends_in_time(peers: Peers) -> None:
     """The kernel of a frozen host still accepts the connection, and torch would wait for ever."""
     peer, host = peers(2)
@@ -384,7 +397,7 @@ def test_a_rendezvous_at_a_frozen_host_ends_in_time(peers: Peers) -> None:
         )(5.0)
         assert answer.error == "GroupError"
         assert "does not answer" in answer.message
-        assert answer.took_s < 0.5 + PROMPT_S
+        assert answer.took_s < limit(0.5 + PROMPT_S)
         configuring = peer.tell("configure", name="data", store=address, prefix="y", rank=0, size=2)
         with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet
             configuring(0.1)
@@ -394,6 +407,7 @@ def test_a_rendezvous_at_a_frozen_host_ends_in_time(peers: Peers) -> None:
         host.kill()
 
 
+@pytest.mark.timing
 def test_a_dead_host_is_an_error_at_once(peers: Peers) -> None:
     (peer,) = peers(1)
     with RendezvousStore() as gone:
@@ -401,11 +415,12 @@ def test_a_dead_host_is_an_error_at_once(peers: Peers) -> None:
     answer = peer.tell("configure", name="data", store=address, prefix="x", rank=0, size=2)(10.0)
     assert answer.error == "GroupError"
     assert "cannot be reached" in answer.message
-    assert answer.took_s < PROMPT_S
+    assert answer.took_s < limit(PROMPT_S)
 
 
 @pytest.mark.parametrize("leave", ["fork", "run_program"])
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_dead_members_orphans_do_not_hide_its_death(
     peers: Peers, store: RendezvousStore, leave: str
 ) -> None:
@@ -420,7 +435,7 @@ def test_a_dead_members_orphans_do_not_hide_its_death(
         members[1].kill()
         answer = wait(PROMPT_S)
         assert answer.error == "GroupError"
-        assert time.monotonic() - start < PROMPT_S
+        assert time.monotonic() - start < limit(PROMPT_S)
     finally:
         with suppress(ProcessLookupError):
             os.kill(orphan, signal.SIGKILL)

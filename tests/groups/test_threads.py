@@ -10,7 +10,6 @@ import pytest
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("fork_server")
 def test_the_process_does_not_end_while_a_thread_is_in_torch() -> None:
     """Python would unwind its stack, which torch forbids: a finished job would look like a crash."""
     script = Path(__file__).with_name("last_thread.py")

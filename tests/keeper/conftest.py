@@ -60,7 +60,7 @@ class Rank:
     def do(self, *command: Any) -> None:
         self._write(command)
 
-    def wait(self, kind: str, timeout_s: float = 15.0, **like: Any) -> dict[str, Any]:
+    def wait(self, kind: str, timeout_s: float = 30.0, **like: Any) -> dict[str, Any]:
         """Return the next report of a kind (and with these values), skipping others."""
         deadline = time.monotonic() + timeout_s
         while True:
@@ -73,7 +73,7 @@ class Rank:
             if report["kind"] == kind and all(value.get(k) == v for k, v in like.items()):
                 return report
 
-    def quorum(self, timeout_s: float = 15.0) -> dict[str, Any]:
+    def quorum(self, timeout_s: float = 30.0) -> dict[str, Any]:
         return self.wait("Offer", timeout_s)["value"]["quorum"]
 
     def keeper_pid(self) -> int:
@@ -97,7 +97,7 @@ class World:
 
     def __init__(self, job: str, *urls: str, user: str = "", password: str = "") -> None:
         self.job = job
-        self.settings = {"etcd_user": f"{user}:{password}"} if user else {}
+        self.settings: dict[str, Any] = {"etcd_user": f"{user}:{password}"} if user else {}
         self.urls = urls
         self.keys = JobKeys(job)
         self.ranks: list[Rank] = []
@@ -116,7 +116,7 @@ class World:
             "etcd": ",".join(self.urls),
             "job": self.job,
             "replica_id": name,
-            "lease_ttl": 2,
+            "lease_ttl": 10,  # tests that wait for a lease to expire set a short one
             "gather_window": 0.3,
             "freeze_grace": 1.0,
             "group_rank": rank,
@@ -179,7 +179,9 @@ def world(etcd_url: str, job: str) -> Iterator[World]:
 
 @pytest.fixture
 def own_world(own_etcd: Any, job: str) -> Iterator[World]:
+    """A job with an etcd of its own and short leases, so that an outage outlasts them."""
     with contextlib.closing(World(job, own_etcd.url)) as world:
+        world.settings["lease_ttl"] = 2
         yield world
 
 

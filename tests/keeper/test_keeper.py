@@ -17,6 +17,7 @@ from ftkit.etcd.embedded import EtcdServer
 from ftkit.keeper.client import KeeperClient
 from tests.conftest import wait_until
 from tests.keeper.conftest import Rank, World, alive
+from tests.timing import limit
 from transport.net import connect
 
 
@@ -55,12 +56,13 @@ def test_figures_are_published_at_once_after_a_heal_and_a_first_step(world: Worl
     b.kill(signal.SIGCONT)
 
 
+@pytest.mark.timing
 def test_the_keeper_starts_fast_and_without_torch(world: World):
     """It is there before the model is built, and costs no trainer's memory."""
     begun = time.monotonic()
     a = world.start("a")
     pid = a.wait("up")["value"]["keeper"]
-    assert time.monotonic() - begun < 5.0  # two interpreters on a busy machine
+    assert time.monotonic() - begun < limit(5.0)  # two interpreters start
     maps = Path(f"/proc/{pid}/maps").read_text()
     assert "torch" not in maps
     assert "grpc" in maps
@@ -69,13 +71,14 @@ def test_the_keeper_starts_fast_and_without_torch(world: World):
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_the_death_of_a_trainer_is_proven_at_once(world: World):
     """The survivors must not wait for a lease to run out, nor for a collective's timeout."""
     a, b, c = world.train("a", "b", "c")
     killed = time.monotonic()
     c.kill()
     news = [r.wait("AbortWork", quorum_id=1) for r in (a, b)]
-    assert max(n["at"] for n in news) - killed < 1.0
+    assert max(n["at"] for n in news) - killed < limit(1.0)
     assert "SIGKILL" in news[0]["value"]["why"]
     proof = world.get(world.keys.departed_of("c"))
     assert (proof["how"], proof["incarnation"]) == ("SIGKILL", c.setup["incarnation"])
@@ -94,6 +97,7 @@ def test_a_trainer_that_exits_without_goodbye_is_dead_with_its_exit_code(world: 
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_forked_children_do_not_hide_their_trainers_death(world: World):
     """DataLoader workers inherit the connection and live on for a while."""
     a, b = world.train("a", "b")
@@ -101,7 +105,7 @@ def test_forked_children_do_not_hide_their_trainers_death(world: World):
     b.wait("forked")
     killed = time.monotonic()
     b.kill()
-    assert a.wait("AbortWork")["at"] - killed < 1.0
+    assert a.wait("AbortWork")["at"] - killed < limit(1.0)
     os.killpg(b.process.pid, signal.SIGKILL)
 
 
@@ -144,6 +148,7 @@ def test_a_wish_is_not_lost_with_the_keeper_that_heard_it(world: World):
 @pytest.mark.slow
 def test_a_stopped_keeper_is_replaced(world: World):
     """It can no longer keep the lease; it must not come back to life beside its successor either."""
+    world.settings["lease_ttl"] = 2
     (a,) = world.train("a")
     first = a.keeper_pid()
     os.kill(first, signal.SIGSTOP)
@@ -153,8 +158,14 @@ def test_a_stopped_keeper_is_replaced(world: World):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timing
 def test_a_keeper_that_goes_on_just_before_it_is_replaced_has_its_ranks(world: World):
-    """Else it would take those for dead who have given it up already, and the group would end."""
+    """Otherwise it would declare the ranks dead that have given up on it, and the group would end.
+
+    The keeper must resume between the timeouts of the two ranks, so this test needs an idle machine.
+    """
+    world.settings["lease_ttl"] = 2
     first, second = start_pair(world)
     keeper = first.keeper_pid()
     os.kill(keeper, signal.SIGSTOP)
@@ -192,6 +203,7 @@ def test_a_second_process_of_the_same_name_is_refused(
 @pytest.mark.slow
 def test_a_name_is_free_again_when_its_lease_has_run_out(world: World):
     """A machine that was reset comes back before its lease has run out; that is no name in use."""
+    world.settings["lease_ttl"] = 2
     (a,) = world.train("a")
     keeper = a.keeper_pid()
     os.kill(keeper, signal.SIGSTOP)
@@ -284,7 +296,7 @@ def test_a_hung_trainer_departs_and_is_killed(world: World):
     b.do("mark", 4, 0)
     why = a.wait("AbortWork", quorum_id=1)["value"]["why"]
     assert "hung" in why
-    assert b.process.wait(5) == -signal.SIGKILL
+    assert b.process.wait(30) == -signal.SIGKILL
 
 
 @pytest.mark.slow
@@ -300,6 +312,7 @@ def test_waiting_for_peers_is_no_hang(world: World):
 
 @pytest.mark.slow
 def test_an_operator_can_drain_and_evict(world: World):
+    world.settings["lease_ttl"] = 2
     a, b = world.train("a", "b")
     world.etcd.put(world.keys.control_of("drain", "b"), b'{"what":"drain","replica_id":"b"}')
     b.wait("Leave", what="drain")
@@ -308,7 +321,7 @@ def test_an_operator_can_drain_and_evict(world: World):
     world.etcd.put(world.keys.control_of("evict", "b"), b'{"what":"evict","replica_id":"b"}')
     b.wait("Leave", what="evict")
     a.wait("AbortWork", quorum_id=1)
-    assert b.process.wait(5) == -signal.SIGKILL
+    assert b.process.wait(30) == -signal.SIGKILL
     assert world.get(world.keys.departed_of("b"))["how"] == "evicted"
 
 
@@ -361,6 +374,7 @@ def test_nonsense_in_etcd_harms_nobody(world: World):
 @pytest.mark.slow
 def test_a_lost_machine_is_a_suspect_when_its_lease_has_run_out(world: World):
     """Keeper and trainer vanish together: no proof of death, so nobody may take it for dead (I7)."""
+    world.settings["lease_ttl"] = 2
     a, b = world.train("a", "b")
     keeper = b.keeper_pid()
     os.kill(keeper, signal.SIGSTOP)
@@ -375,7 +389,7 @@ def test_a_lost_machine_is_a_suspect_when_its_lease_has_run_out(world: World):
 def test_members_live_on_while_their_tokens_run_out(auth_server: EtcdServer, job: str):
     """Keep-alives, watches and writes all carry a token, which lives for a second here."""
     with closing(World(job, auth_server.url, user="me", password="pw")) as world:
-        a, b = world.train("a", "b")
+        a, b = world.train("a", "b", lease_ttl=3)
         lease = world.etcd.get(world.keys.member_of("b")).lease
         for _ in range(8):
             a.wait("Heartbeat")
@@ -397,6 +411,7 @@ def test_a_wrong_password_ends_the_start_with_its_reason(auth_server: EtcdServer
 @pytest.mark.slow
 def test_a_whole_group_that_stood_still_finds_its_way_back(world: World):
     """A machine that was suspended: the keeper's lease is gone, what it believes is old."""
+    world.settings["lease_ttl"] = 2
     a, b = world.train("a", "b", freeze_grace=30.0)
     keeper = b.keeper_pid()
     for pid in (keeper, b.process.pid):

@@ -13,7 +13,7 @@ from tests.runtime.cluster import Cluster, Group
 
 MakeCluster = Callable[..., Cluster]
 START_S = 150.0
-"""Five processes that import torch at once, on a machine that may be busy."""
+"""The time for five processes to start and heal on a busy machine."""
 
 
 def in_quorum(groups: list[Group], n: int, since: float) -> list[Group]:
@@ -25,7 +25,7 @@ def in_quorum(groups: list[Group], n: int, since: float) -> list[Group]:
 @pytest.mark.slow
 def test_five_join_at_once_and_the_spare_one_takes_over(cluster: MakeCluster, etcd_url: str) -> None:
     """Who is above `max_replicas` waits without a word against it, and fills the first gap."""
-    c = cluster(etcd_url, max_replicas=5, lease_ttl=3)
+    c = cluster(etcd_url, max_replicas=5)
     words = ("--period-ms", 30)
     first = c.start_all(1, *words)[0]
     since = time.monotonic()

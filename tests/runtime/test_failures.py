@@ -11,6 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.runtime.cluster import Cluster, Group, longest_gap
+from tests.timing import limit
 
 MakeCluster = Callable[..., Cluster]
 
@@ -30,6 +31,7 @@ def come_back(c: Cluster, groups: list[Group], *args: object) -> None:
 
 @pytest.mark.parametrize("inside", ["anywhere", "backward"])
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_killed_group_costs_no_step_and_comes_back(
     cluster: MakeCluster, etcd_url: str, inside: str
 ) -> None:
@@ -39,7 +41,7 @@ def test_a_killed_group_costs_no_step_and_comes_back(
     for _ in range(3):
         since = groups[-1].signal(signal.SIGKILL if inside == "anywhere" else signal.SIGUSR2)
         pause = survive(c, groups[:-1], since)
-        assert pause < 2.0  # generous: a loaded machine must not fail the test; `ftkit bench` measures
+        assert pause < limit(2.0)
         come_back(c, groups, "--period-ms", 30)
         assert groups[-1].events("healed")[0]["detail"]["bytes"] > 0
     c.check_versions()
@@ -62,6 +64,7 @@ def test_only_the_killed_one_of_five_ends(cluster: MakeCluster, etcd_url: str) -
 
 @pytest.mark.parametrize("what", ["trainer", "host"])
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_frozen_group_is_given_up_after_its_lease_and_heals_when_it_thaws(
     cluster: MakeCluster, etcd_url: str, what: str
 ) -> None:
@@ -74,7 +77,7 @@ def test_a_frozen_group_is_given_up_after_its_lease_and_heals_when_it_thaws(
         os.kill(keeper, signal.SIGSTOP)
     since = frozen.signal(signal.SIGSTOP)
     pause = survive(c, groups[:-1], since)
-    assert pause < 2 + 1 + 1.0  # the TTL and a second, and one more for a loaded machine
+    assert pause < limit(2 + 2)  # the lease, and the time to form a new quorum
     thawed = time.monotonic()
     if what == "host":
         os.kill(keeper, signal.SIGCONT)
@@ -84,13 +87,14 @@ def test_a_frozen_group_is_given_up_after_its_lease_and_heals_when_it_thaws(
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_hung_training_thread_is_noticed_and_its_process_ended(cluster: MakeCluster, etcd_url: str) -> None:
     """Its other threads live, its lease is kept: only its progress tells."""
     c = cluster(etcd_url, progress_timeout=2)
     groups = c.start_all(3)
     since = groups[-1].signal(signal.SIGUSR1)
     pause = survive(c, groups[:-1], since)
-    assert pause < 2 + 1 + 1.0
+    assert pause < limit(2 + 2)
     assert groups[-1].process.wait(10) != 0
 
 

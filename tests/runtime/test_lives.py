@@ -21,7 +21,7 @@ def test_who_is_started_by_hand_after_the_end_ends_and_another_run_trains(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
     """It would train everything anew, alone, and might save its result over that of the others."""
-    c = cluster(etcd_url, lease_ttl=2)
+    c = cluster(etcd_url)
     groups = c.start_all(3, "--steps", 200)
     groups[2].process.kill()
     assert [end["step"] for end in c.wait_end(groups[:2])] == [200, 200]
@@ -168,7 +168,7 @@ def test_who_comes_back_in_a_scripts_second_training_goes_on_to_that(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
     """The models differ, and the first training is over: alone it would wait there in vain."""
-    c = cluster(etcd_url, min_replicas=2, lease_ttl=2)
+    c = cluster(etcd_url, min_replicas=2)
     c.train_with(TWO_TRAININGS)
     first, second = c.start("trainer-0"), c.start("trainer-1")
     c.wait(lambda: len(second.commits(n=2)) > 10, "the second training", [first, second])

@@ -32,7 +32,7 @@ def test_an_outage_costs_no_step_and_no_pause(cluster: MakeCluster, own_etcd: Et
     own_etcd.kill()
     begun = time.monotonic()
     train_for(c, groups, 6)
-    assert all(len(g.commits(begun)) > 100 for g in groups)
+    c.wait(lambda: all(len(g.commits(begun)) > 100 for g in groups), "100 steps without etcd", groups)
     own_etcd.start()
     train_for(c, groups, 5)
     assert {g.commits()[-1]["epoch"] for g in groups} == {quorum}

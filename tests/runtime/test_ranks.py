@@ -10,6 +10,7 @@ import pytest
 
 from ftkit.lab.faults.orders import Order
 from tests.runtime.cluster import TRAINER, Cluster, Group
+from tests.timing import limit
 
 MakeCluster = Callable[..., Cluster]
 
@@ -102,6 +103,7 @@ def test_the_ranks_of_a_group_give_a_step_up_together(cluster: MakeCluster, etcd
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_rank_ends_with_its_group_whatever_it_waits_in(cluster: MakeCluster, etcd_url: str) -> None:
     """In a collective of the group's own it would wait for the dead one for minutes."""
     c = cluster(etcd_url)
@@ -110,7 +112,7 @@ def test_a_rank_ends_with_its_group_whatever_it_waits_in(cluster: MakeCluster, e
     b[1].signal(signal.SIGUSR1)  # its training thread sleeps from now on, as if in such a collective
     time_of_death = b[0].signal(signal.SIGKILL)
     assert b[1].process.wait(10) == 1
-    assert time.monotonic() - time_of_death < 2.0 + 1.0  # a second for a loaded machine
+    assert time.monotonic() - time_of_death < limit(3.0)
     c.wait(lambda: all(len(g.commits(time_of_death, 1)) >= 3 for g in a), "the other group to go on", a)
 
 

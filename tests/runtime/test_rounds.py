@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.runtime.cluster import Cluster, Group, longest_gap
+from tests.timing import limit
 
 TRAINER = Path(__file__).with_name("local_trainer.py")
 
@@ -109,6 +110,7 @@ def test_each_sample_counts_once_though_members_are_killed(etcd_url: str, local:
 
 @pytest.mark.parametrize(("fragments", "delay"), [(1, 0), (2, 2), (1, "none")])
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_killed_member_costs_the_others_no_inner_step(
     etcd_url: str, local: Make, fragments: int, delay: object
 ) -> None:
@@ -124,7 +126,7 @@ def test_a_killed_member_costs_the_others_no_inner_step(
         at = victim.signal(signal.SIGKILL)
         wait_rounds(cluster, groups)
         for survivor in groups:
-            assert longest_gap(survivor.steps(), at, at + 1.0) < 0.5
+            assert longest_gap(survivor.steps(), at, at + 1.0) < limit(0.5)
         groups.append(cluster.start(victim.replica_id, *options))
         wait_rounds(cluster, groups)
     cluster.finish(groups)
@@ -153,6 +155,7 @@ def test_who_is_asked_to_leave_hands_over_what_it_has_learnt(etcd_url: str, loca
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_frozen_member_holds_nobody_up_for_long_and_comes_back(etcd_url: str, local: Make) -> None:
     """It takes what the others have agreed on meanwhile; its own last steps are dealt to them."""
     cluster = local(etcd_url, freeze_grace=1)
@@ -161,7 +164,7 @@ def test_a_frozen_member_holds_nobody_up_for_long_and_comes_back(etcd_url: str, 
     frozen = groups.pop()
     at = frozen.signal(signal.SIGSTOP)
     wait_rounds(cluster, groups)
-    assert longest_gap(groups[0].steps(), at, at + 2.0) < 4.0
+    assert longest_gap(groups[0].steps(), at, at + 2.0) < limit(4.0)
     frozen.signal(signal.SIGCONT)
     wait_rounds(cluster, [*groups, frozen])
     cluster.finish([*groups, frozen])

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+from tests.timing import limit
 from transport import HTTPTransport
 
 Make = Callable[..., HTTPTransport]
@@ -23,6 +24,7 @@ def small_state(fill: float) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("num_sources", [1, 2])
+@pytest.mark.timing
 def test_a_small_state_is_there_within_milliseconds(make_transport: Make, num_sources: int) -> None:
     """With hooks at every step boundary, the fixed cost of a heal counts as much as the speed."""
     sources, joiner = [make_transport() for _ in range(num_sources)], make_transport()
@@ -40,8 +42,8 @@ def test_a_small_state_is_there_within_milliseconds(make_transport: Make, num_so
         for source in sources:
             source.withdraw()
     assert torch.equal(into["model"]["p3"], state["model"]["p3"])
-    assert min(publishing) < 0.002
-    assert min(whole) < 0.010
+    assert min(publishing) < limit(0.002)
+    assert min(whole) < limit(0.010)
 
 
 def memory(field: str) -> int:

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 import torch
 
+from tests.timing import limit
 from tests.transport.source_process import make_state
 from transport import (
     ChecksumError,
@@ -265,6 +266,7 @@ def test_the_error_names_every_source_and_what_it_did(
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_lone_source_that_is_silent_is_given_until_the_deadline(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
@@ -274,9 +276,10 @@ def test_a_lone_source_that_is_silent_is_given_until_the_deadline(
     begun = time.monotonic()
     with pytest.raises(TransportTimeout, match=f"{proxy.address}: .*times silent"):
         make_transport(stall_s=0.3).fetch([proxy.address], "v", {}, deadline_s=1.5)
-    assert 1.4 < time.monotonic() - begun < 3
+    assert 1.4 < time.monotonic() - begun < limit(3)
 
 
+@pytest.mark.timing
 def test_abort_in_mid_transfer_leaves_nobody_writing(
     make_transport: Make, make_proxy: Callable[..., Any], wait_until: Callable[..., None]
 ) -> None:
@@ -298,11 +301,12 @@ def test_abort_in_mid_transfer_leaves_nobody_writing(
     begun = time.monotonic()
     joiner.abort()
     thread.join(10)
-    assert time.monotonic() - begun < 1
+    assert time.monotonic() - begun < limit(1)
     assert isinstance(caught[0], TransportAborted)
     assert not [t for t in threading.enumerate() if t.name == "transport-fetch"]
 
 
+@pytest.mark.timing
 def test_withdraw_cuts_off_a_reader_that_takes_nothing(
     make_transport: Make, make_proxy: Callable[..., Any], wait_until: Callable[..., None]
 ) -> None:
@@ -324,7 +328,7 @@ def test_withdraw_cuts_off_a_reader_that_takes_nothing(
     wait_until(lambda: proxy.bytes_sent > 1_000_000, "the transfer is under way")
     begun = time.monotonic()
     source.withdraw()
-    assert time.monotonic() - begun < 1
+    assert time.monotonic() - begun < limit(1)
     joiner.abort()
     thread.join(10)
     assert caught

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+from tests.timing import limit
 from transport import (
     HTTPTransport,
     Progress,
@@ -236,12 +237,13 @@ def test_one_source_of_another_version_does_not_spoil_the_fetch(make_transport: 
     assert torch.equal(into["a"], state["a"])
 
 
+@pytest.mark.timing
 def test_the_deadline_bounds_the_wait_and_names_what_each_source_did(make_transport: Make) -> None:
     source, joiner = make_transport(), make_transport()
     begun = time.monotonic()
     with pytest.raises(TransportTimeout, match=f"{source.address}: .*published nothing|was asked"):
         joiner.fetch([source.address], "v", {}, deadline_s=0.5)
-    assert time.monotonic() - begun < 2
+    assert time.monotonic() - begun < limit(2)
 
 
 def test_a_source_that_is_not_there_is_an_error_at_once(make_transport: Make) -> None:
@@ -253,6 +255,7 @@ def test_a_source_that_is_not_there_is_an_error_at_once(make_transport: Make) ->
     assert time.monotonic() - begun < 5
 
 
+@pytest.mark.timing
 def test_abort_ends_a_fetch_at_once_and_the_transport_stays_usable(
     make_transport: Make, wait_until: Wait
 ) -> None:
@@ -271,7 +274,7 @@ def test_abort_ends_a_fetch_at_once_and_the_transport_stays_usable(
     begun = time.monotonic()
     joiner.abort()
     thread.join(10)
-    assert time.monotonic() - begun < 1
+    assert time.monotonic() - begun < limit(1)
     assert isinstance(caught[0], TransportAborted)
     source.publish("v", {"a": torch.ones(2)})
     result: Any = joiner.fetch([source.address], "v", {}, deadline_s=10)
@@ -302,6 +305,7 @@ def test_live_memory_is_served_and_not_after_withdraw(make_transport: Make) -> N
         joiner.fetch([source.address], "v", {}, deadline_s=0.3)
 
 
+@pytest.mark.timing
 def test_publishing_takes_no_longer_for_a_large_state(make_transport: Make) -> None:
     source = make_transport()
     small, large = {"a": torch.zeros(1000)}, {"a": torch.zeros(64 << 20)}
@@ -314,7 +318,7 @@ def test_publishing_takes_no_longer_for_a_large_state(make_transport: Make) -> N
             best = min(best, time.perf_counter() - begun)
             source.withdraw()
         times.append(best)
-    assert max(times) < 0.02
+    assert max(times) < limit(0.02)
 
 
 @pytest.mark.slow

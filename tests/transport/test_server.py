@@ -19,6 +19,7 @@ import torch
 import xxhash
 from safetensors import safe_open
 
+from tests.timing import limit
 from transport import HTTPTransport, Limits, encode
 from transport.source.routes import parse_range
 
@@ -182,6 +183,7 @@ def test_an_endless_head_is_cut_short(source: HTTPTransport) -> None:
     assert answer.startswith(b"HTTP/1.1 431 ")
 
 
+@pytest.mark.timing
 def test_a_client_that_sends_its_head_byte_by_byte_is_dropped(make_transport: Make) -> None:
     """A slow-loris keeps each wait short; it is the whole head that has a time limit."""
     source = make_transport(limits=Limits(head_s=0.3))
@@ -199,7 +201,7 @@ def test_a_client_that_sends_its_head_byte_by_byte_is_dropped(make_transport: Ma
                 continue
             except OSError:
                 closed = True
-    assert time.monotonic() - begun < 2
+    assert time.monotonic() - begun < limit(2)
 
 
 def test_strangers_cannot_take_all_places(make_transport: Make) -> None:
@@ -216,6 +218,7 @@ def test_strangers_cannot_take_all_places(make_transport: Make) -> None:
             sock.close()
 
 
+@pytest.mark.timing
 def test_requests_on_one_connection_do_not_wait_for_each_other(source: HTTPTransport) -> None:
     """A lost TCP_NODELAY shows as 40 ms per request."""
     url = urlsplit(source.address)
@@ -227,16 +230,17 @@ def test_requests_on_one_connection_do_not_wait_for_each_other(source: HTTPTrans
         connection.getresponse().read()
         times.append(time.perf_counter() - begun)
     connection.close()
-    assert sorted(times)[5] < 0.01
+    assert sorted(times)[5] < limit(0.01)
 
 
+@pytest.mark.timing
 def test_close_returns_although_clients_are_connected(make_transport: Make) -> None:
     source = make_transport()
     url = urlsplit(source.address)
     with socket.create_connection((url.hostname, url.port), 10) as sock:
         begun = time.monotonic()
         source.close()
-        assert time.monotonic() - begun < 2
+        assert time.monotonic() - begun < limit(2)
         with contextlib.suppress(ConnectionResetError):
             assert sock.recv(1) == b""
     with pytest.raises(OSError, match="refused"):

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 
+from tests.timing import limit
 from transport import HTTPTransport, Progress, TransportError
 from transport.joiner.swarm import MAX_SWARM, Peer, Swarm, neighbours
 
@@ -232,6 +233,7 @@ def test_a_joiner_that_sends_wrong_bytes_is_found_out(
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
+@pytest.mark.timing
 def test_joiners_on_a_device_do_not_wait_for_each_other(make_transport: Make) -> None:
     state = new_state(64)
     source = make_transport(chunk_bytes=256 * KB)
@@ -240,7 +242,7 @@ def test_joiners_on_a_device_do_not_wait_for_each_other(make_transport: Make) ->
     into = {name: torch.zeros_like(tensor, device="cuda") for name, tensor in state.items()}
     begun = time.monotonic()
     joiner.fetch([source.address], "v", into, deadline_s=30, joiners=[joiner.address, other.address])
-    assert time.monotonic() - begun < 1
+    assert time.monotonic() - begun < limit(1)
     assert all(torch.equal(into[name].cpu(), state[name]) for name in state)
 
 

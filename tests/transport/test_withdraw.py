@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 import torch
 
+from tests.timing import limit
 from tests.transport.proxy import Proxy
 from transport import HTTPTransport, Progress, SourceError, TransportError, encode
 from transport.source.memory import Withdrawn, copy_of
@@ -54,6 +55,7 @@ def far(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("far")
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_slow_joiner_gets_the_rest_although_training_goes_on(
     make_transport: Make, slow: Callable[[HTTPTransport], str], assert_same: Any, snapshot: bool
 ) -> None:
@@ -80,7 +82,7 @@ def test_a_slow_joiner_gets_the_rest_although_training_goes_on(
     joiner.fetch([slow(source)], "v", into, deadline_s=60, progress=progress)
     assert_same(into, right)
     assert at[0] < 40 * MB
-    assert took < (time.monotonic() - begun) / 2
+    assert took < limit((time.monotonic() - begun) / 2)
     other: Any = make_transport().fetch([source.address], "w", {}, deadline_s=10)
     assert torch.equal(other["other"], torch.ones(5))
 
