@@ -66,7 +66,7 @@ ENVIRONMENT = {
 ENVIRONMENT_WRITERS = {"ftkit.groups.torch_nccl", "ftkit.lab.bench.trainer"}
 """The modules among those that may also change the environment."""
 
-WRITING_CALL = re.compile(r"(os\.)?(environb?\.(update|setdefault|pop|popitem|clear)|putenv|unsetenv)")
+WRITING_CALL = re.compile(r"os\.(environb?\.(update|setdefault|pop|popitem|clear)|putenv|unsetenv)")
 
 STDLIB = sys.stdlib_module_names
 
@@ -291,7 +291,9 @@ def environment_writes(path: Path) -> list[int]:
         if isinstance(node, ast.Call):
             is_write = WRITING_CALL.fullmatch(ast.unparse(node.func))
         elif isinstance(node, ast.Subscript | ast.Attribute) and not isinstance(node.ctx, ast.Load):
-            is_write = re.match(r"(os\.)?environb?\b", ast.unparse(node))
+            is_write = re.match(r"os\.environb?\b", ast.unparse(node))
+        elif isinstance(node, ast.ImportFrom) and node.module == "os":  # would hide writes from this check
+            is_write = any(alias.name in ("environ", "putenv", "unsetenv") for alias in node.names)
         else:
             continue
         if is_write:
@@ -313,8 +315,9 @@ def test_the_check_sees_every_way_to_write_the_environment(tmp_path):
         "os.environ |= more",
         "os.environ.update(more)",
         "os.environ.setdefault('A', 'b')",
-        "environ.pop('A')",
+        "os.environ.pop('A')",
         "os.putenv('A', 'b')",
+        "from os import environ",
     ]
     path = tmp_path / "x.py"
     path.write_text("\n".join([*writes, "a = os.environ['A'] + os.environ.get('B')"]))
