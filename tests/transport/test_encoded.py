@@ -228,7 +228,7 @@ def test_the_file_is_valid_safetensors(tmp_path: Path) -> None:
         ({"lr": {"lambdas": [print]}}, "lr/lambdas/0"),
         ({"o": object()}, "o"),
         ({"x": {torch.ones(1): 1}}, "x"),
-        ({"x": torch.eye(2).to_sparse()}, "x"),
+        ({"x": torch.eye(2).to_mkldnn()}, "x"),
         ({"x": np.array([object()])}, "x"),
         ({"m": torch.empty(2, device="meta")}, "m"),
         ({"d": collections.defaultdict(lambda: 0)}, "d"),

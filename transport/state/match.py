@@ -19,8 +19,10 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
+from torch.nn.parameter import is_lazy
 
 from transport.errors import MalformedState, StateMismatch
+from transport.state import composite
 from transport.state.boxes import Box
 from transport.state.dtypes import NAMES
 from transport.state.manifest import Manifest
@@ -90,6 +92,8 @@ class _Matcher:
         tag = node[0] if isinstance(node, list) else None
         if tag == "T":
             self._tensor(node[1], value, path)
+        elif tag == composite.TAG:
+            self._composite(node, value, path, depth)
         elif tag in LEAF_TAGS:
             self._memory(node, value, path)
         elif isinstance(node, dict) or tag in _DICTS:
@@ -107,6 +111,22 @@ class _Matcher:
         else:
             self._no_tensor(node, value, path)
 
+    def _composite(self, node: list[Any], value: object, path: str, depth: int) -> None:
+        """Receive a tensor subclass into the existing one's parts; allocate sparse and quantized tensors."""
+        _, kind, details, nodes = node
+        if kind != composite.SUBCLASS:
+            return
+        if not isinstance(value, torch.Tensor) or composite.kind_of(value) != kind:
+            raise StateMismatch(path, f"the source has a {details['type']}; create one here before fetching")
+        own, parts = composite.take_apart(value, kind, path)
+        if own != details or parts.keys() != nodes.keys():
+            raise StateMismatch(path, f"the source has {details}, but the destination has {own}")
+        self._items(nodes, dict(parts), path, depth)
+        while nodes:  # the first plain part stands for the whole tensor in the result
+            first = next(iter(nodes.values()))
+            nodes = first[3] if first[0] == composite.TAG else None
+        self.targets[first[1]].result = composite.InPlace(value)
+
     def _items(self, there: dict[Any, Any], here: dict[Any, object], path: str, depth: int) -> None:
         for key, item in there.items():
             self.walk(item, here.get(key, _MISSING), join_path(path, key), depth + 1)
@@ -122,7 +142,9 @@ class _Matcher:
 
     def _tensor(self, index: int, value: object, path: str) -> None:
         entry, target = self._manifest.tensors[index], self.targets[index]
-        if isinstance(value, torch.Tensor) and value.device.type != "meta":
+        if isinstance(value, torch.Tensor) and composite.kind_of(value) not in (None, composite.SUBCLASS):
+            value = None  # a sparse or quantized tensor has no memory to receive a dense one into
+        if isinstance(value, torch.Tensor) and value.device.type != "meta" and not is_lazy(value):
             memory, dist = local_tensor(value, path)
             dtype = NAMES.get(memory.dtype, str(memory.dtype))
             theirs, ours = (entry.dtype, entry.shape, entry.dist), (dtype, tuple(memory.shape), dist)

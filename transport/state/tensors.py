@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterable, Sequence
 
 import msgspec
+import numpy as np
 import torch
 from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Shard
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
@@ -45,6 +46,8 @@ def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec
     if value.device.type == "meta":
         raise UnsupportedState(path, "a tensor on the meta device has no content")
     tensor = value.detach()
+    if type(tensor) is not torch.Tensor:
+        tensor = tensor.as_subclass(torch.Tensor)
     if tensor.is_neg() or (tensor.is_complex() and tensor.is_conj()):
         tensor = tensor.resolve_conj().resolve_neg()
     return tensor, dist
@@ -165,5 +168,26 @@ def view_of_bytes(
 
 
 def memory_view(memory: torch.Tensor) -> memoryview:
-    """Return the writable memory of a flat uint8 tensor on the CPU."""
-    return memory.numpy().data
+    """Return the writable memory of a flat uint8 tensor on the CPU; the view keeps the tensor alive.
+
+    `Tensor.numpy()` would make the storage unresizable for good, which breaks modules that resize a buffer.
+    """
+    if memory.device.type != "cpu" or memory.dtype is not torch.uint8 or not memory.is_contiguous():
+        raise ValueError("only contiguous uint8 tensors on the CPU have a memory view")
+    if not memory.numel():
+        return memoryview(bytearray())
+    return np.asarray(_Exported(memory)).data
+
+
+class _Exported:
+    """Shows a tensor's memory to numpy, which keeps this object alive for as long as it uses the memory."""
+
+    def __init__(self, memory: torch.Tensor) -> None:
+        self._memory = memory
+        address, size = memory.data_ptr(), memory.numel()
+        self.__array_interface__ = {
+            "version": 3,
+            "data": (address, False),
+            "shape": (size,),
+            "typestr": "|u1",
+        }

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from transport.errors import MalformedState, UnsupportedState
+from transport.state import composite
 from transport.state.dtypes import DTYPES, NAMES
 from transport.state.tensors import DistSpec, local_tensor
 
@@ -122,6 +123,11 @@ class _Encoder:
         return len(self.leaves) - 1
 
     def _tensor(self, value: torch.Tensor, path: str) -> list[Any]:
+        kind = composite.kind_of(value)
+        if kind is not None:
+            details, parts = composite.take_apart(value, kind, path)
+            nodes = {name: self._tensor(part, join_path(path, name)) for name, part in parts.items()}
+            return [composite.TAG, kind, details, nodes]
         tensor, dist = local_tensor(value, path)
         if tensor.dtype not in NAMES:
             raise UnsupportedState(path, f"tensors of dtype {tensor.dtype} are not supported")
@@ -302,6 +308,7 @@ _PLAIN: Final[dict[str, Callable[..., Any]]] = {
 }
 _NESTED: Final[dict[str, Callable[[_Decoder, list[Any], int], Any]]] = {
     "d": lambda d, args, depth: dict(d.pairs(args, depth)),
+    composite.TAG: lambda d, args, depth: composite.put_together(args[0], args[1], d.decode(args[2], depth)),
     "od": _Decoder.ordered_dict,
     "dd": _Decoder.default_dict,
     "c": lambda d, args, depth: Counter(dict(d.pairs(args, depth))),

@@ -1,0 +1,108 @@
+"""Take sparse tensors, quantized tensors and tensor subclasses apart into dense tensors, and rebuild them.
+
+A subclass that wraps other tensors (`__tensor_flatten__`) can only be received into an existing instance,
+because creating one would mean running code that the sender has named.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch.distributed.tensor import DTensor
+from torch.utils._python_dispatch import is_traceable_wrapper_subclass
+
+from transport.errors import MalformedState, UnsupportedState
+
+TAG: Final = "parts"
+"""In the skeleton, `[TAG, kind, details, {name: tensor}]` stands for such a tensor."""
+
+SUBCLASS: Final = "subclass"
+
+_LAYOUTS: Final = {
+    "coo": torch.sparse_coo,
+    "csr": torch.sparse_csr,
+    "csc": torch.sparse_csc,
+    "bsr": torch.sparse_bsr,
+    "bsc": torch.sparse_bsc,
+}
+_KINDS: Final = {layout: kind for kind, layout in _LAYOUTS.items()}
+
+
+class InPlace(NamedTuple):
+    """Takes the place of a subclass's first part among the received tensors."""
+
+    tensor: torch.Tensor
+
+
+def kind_of(tensor: torch.Tensor) -> str | None:
+    """Return the kind of a tensor that consists of parts, or None for any other tensor."""
+    if isinstance(tensor, DTensor) or tensor.is_nested:
+        return None
+    if type(tensor) is not torch.Tensor and is_traceable_wrapper_subclass(tensor):
+        return SUBCLASS
+    return "quantized" if tensor.is_quantized else _KINDS.get(tensor.layout)
+
+
+def take_apart(tensor: Any, kind: str, path: str) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+    """Return a tensor's details as JSON values, and its parts by name."""
+    shape = list(tensor.shape)
+    if kind == SUBCLASS:
+        parts = {name: getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]}
+        parts = {name: part for name, part in parts.items() if isinstance(part, torch.Tensor)}
+        if not parts:
+            raise UnsupportedState(path, f"tensors of type {type(tensor).__qualname__} are not supported")
+        return {"type": type(tensor).__qualname__, "shape": shape, "dtype": str(tensor.dtype)}, parts
+    tensor = tensor.detach()
+    if kind == "quantized":
+        return _take_quantized_apart(tensor, path)
+    if kind == "coo":  # coalescing it would change the rounding of later sums
+        details = {"shape": shape, "coalesced": tensor.is_coalesced()}
+        return details, {"indices": tensor._indices(), "values": tensor._values()}
+    if kind in ("csr", "bsr"):
+        compressed, plain = tensor.crow_indices(), tensor.col_indices()
+    else:
+        compressed, plain = tensor.ccol_indices(), tensor.row_indices()
+    return {"shape": shape}, {"compressed": compressed, "plain": plain, "values": tensor.values()}
+
+
+def _take_quantized_apart(tensor: torch.Tensor, path: str) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+    if tensor.dtype not in (torch.qint8, torch.quint8, torch.qint32):
+        raise UnsupportedState(path, f"tensors of dtype {tensor.dtype} are not supported")
+    parts = {"values": tensor.int_repr()}
+    if tensor.qscheme() == torch.per_tensor_affine:
+        return {"scale": tensor.q_scale(), "zero": tensor.q_zero_point()}, parts
+    parts |= {"scales": tensor.q_per_channel_scales(), "zeros": tensor.q_per_channel_zero_points()}
+    return {"axis": tensor.q_per_channel_axis()}, parts
+
+
+def put_together(kind: str, details: dict[str, Any], parts: Mapping[str, Any]) -> torch.Tensor:
+    """Rebuild a tensor from what `take_apart` has returned. Sparse indices are validated."""
+    if kind == SUBCLASS:
+        first = next(iter(dict(parts).values()), None)
+        if isinstance(first, InPlace):
+            return first.tensor
+        if isinstance(first, torch.Tensor) and kind_of(first) == SUBCLASS:
+            return first  # an inner subclass has passed on the outermost tensor
+        raise MalformedState(f"a {details['type']} can only be received into an existing one")
+    values = parts["values"]
+    if kind == "quantized" and "scales" in parts:
+        return torch._make_per_channel_quantized_tensor(
+            values, parts["scales"], parts["zeros"], details["axis"]
+        )
+    if kind == "quantized":
+        return torch._make_per_tensor_quantized_tensor(values, details["scale"], details["zero"])
+    if kind == "coo":
+        shape, coalesced = details["shape"], details["coalesced"]
+        return torch.sparse_coo_tensor(
+            parts["indices"], values, shape, is_coalesced=coalesced, check_invariants=True
+        )
+    return torch.sparse_compressed_tensor(
+        parts["compressed"],
+        parts["plain"],
+        values,
+        details["shape"],
+        layout=_LAYOUTS[kind],
+        check_invariants=True,
+    )
