@@ -1,113 +1,212 @@
-"""Wrap a model as torch's DistributedDataParallel does, to average its gradients over the replica groups.
+"""Wrap a model like torch's DistributedDataParallel, and average its gradients over the replica groups.
 
-Torch's reducer has no part in it: whole models are averaged as sharded ones are (`replica`).
+The wrapper does not use torch's reducer. `Replica` averages whole models and sharded models in the same way.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, NoReturn
 
 import torch
 from torch import nn
+from torch.distributed.algorithms.join import Joinable
 
-from ftkit.algorithms.buckets import BUCKET_BYTES
+from ftkit.algorithms.ddp_options import DDPOptions
 from ftkit.algorithms.replica import Replica
-from ftkit.algorithms.torch_inside import move_inputs
-from ftkit.errors import ConfigError
+from ftkit.algorithms.torch_inside import ignored_names, move_inputs
+from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.manager import Manager, engine_of
 
-_HEALS = "healing keeps the replicas equal"
+_NO_JOIN = (
+    "join() is not supported, because all replicas vote on every step. Give all replicas the same number of "
+    "steps: ftkit.DataLoader does so for any dataset"
+)
 
-_REFUSED = {
-    "process_group": "the manager decides who takes part",
-    "device_mesh": "the manager decides who takes part",
-    "mixed_precision": "use torch.autocast",
-    "delay_all_reduce_named_params": "all gradients travel in buckets",
-    "param_to_hook_all_reduce": "all gradients travel in buckets",
-    "bucket_cap_mb_list": "use bucket_cap_mb",
-    "skip_all_reduce_unused_params": "replicas may differ in what they use",
-    "broadcast_buffers": _HEALS,
-    "forward_sync_buffers": _HEALS,
-    "init_sync": _HEALS,
-}
+
+class MissingAttribute(ConfigError, AttributeError):
+    """The script has used an attribute of torch's DDP that has no counterpart in ftkit."""
 
 
 class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
-    """What torch's DDP is among processes, among the replica groups of the running epoch.
+    """A replacement for torch's DDP that averages over the replica groups of the current quorum.
 
-    `forward` in training mode starts the step. After an error in a step `.grad` keeps this replica's own
-    gradients; the vote sees to it that they are not used.
+    A forward pass in training mode starts the step. If a step fails, `.grad` keeps this replica's own
+    gradients, and the vote prevents the optimizer from using them.
 
-    Different from torch's: buckets follow the order in which parameters are registered, not the order of the
-    first backward; parameters and buffers are not broadcast when the module is wrapped, since a joiner
-    is healed anyhow; buffers (BatchNorm's statistics) stay local between heals.
+    Buffers are broadcast from the first member, and `SyncBatchNorm` layers synchronize over the replicas.
+    The wrapper does not broadcast the model when it is created: replicas receive the state when they join.
+    docs/options.md lists every argument and method of torch's DDP, and whether it is supported.
 
     Args:
         manager: the manager of this replica.
         module: the model of this replica.
-        should_quantize: send gradients as 8-bit integers (True or "int8"), or as "int4"; the same on all
-            replicas. What is lost by rounding is lost; it pays on a network, not within a machine.
-        bucket_cap_mb: how much travels together.
-        find_unused_parameters: leave what no replica has used in a step without a gradient; else it gets
-            zeros. What any of them has used is averaged on all.
-        ddp_kwargs: what else torch's DDP takes, but for what names other processes.
+        ddp_args: the positional arguments of torch's DDP that follow `module`.
+        should_quantize: send gradients as 8-bit integers (True or "int8") or as "int4". All replicas must use
+            the same value. Rounding errors are not compensated. It helps over a network, not within one host.
+        bucket_cap_mb: the size of a gradient bucket in MiB.
+        find_unused_parameters: if True, a parameter that no replica has used in a step gets no gradient;
+            otherwise it gets zeros. A parameter that any replica has used is averaged on all replicas.
+        ddp_kwargs: the other keyword arguments of torch's DDP.
+
+    Raises:
+        ConfigError: an argument or a feature of the model is not supported.
     """
 
     def __init__(
         self,
         manager: Manager,
         module: nn.Module,
-        *,
+        *ddp_args: Any,
         should_quantize: Quantize = False,
         bucket_cap_mb: float | None = None,
         find_unused_parameters: bool = False,
         **ddp_kwargs: Any,
     ) -> None:
-        known = inspect.signature(torch.nn.parallel.DistributedDataParallel).parameters
-        for name, given in ddp_kwargs.items():
-            if given and name in _REFUSED:
-                raise ConfigError(f"DistributedDataParallel does not take {name}: {_REFUSED[name]}")
-            if name not in known and name not in _REFUSED:
-                raise TypeError(f"DistributedDataParallel got an unexpected keyword argument {name!r}")
-        if any(getattr(m, "sparse", False) for m in module.modules()):
-            raise ConfigError("sparse gradients cannot be averaged; build the embedding with sparse=False")
-        nn.Module.__init__(self)  # torch's own constructor would look for other processes
+        named = {"bucket_cap_mb": bucket_cap_mb, "find_unused_parameters": find_unused_parameters}
+        positional = inspect.signature(torch.nn.parallel.DistributedDataParallel).bind(module, *ddp_args)
+        del positional.arguments["module"]
+        options = DDPOptions.parse(named | dict(**positional.arguments, **ddp_kwargs))
+        nn.Module.__init__(self)  # torch's constructor needs a default process group
+        Joinable.__init__(self)
         self.module = module
-        self.device_ids = ddp_kwargs.get("device_ids")
+        self._options = options
         self._replica: Replica | None = Replica(
             manager,
             [module],
-            bucket_bytes=BUCKET_BYTES if bucket_cap_mb is None else int(bucket_cap_mb * 2**20),
+            bucket_bytes=options.bucket_bytes(),
             codec=codec_of(should_quantize),
-            finds_unused=find_unused_parameters or bool(ddp_kwargs.get("static_graph")),
+            options=options,
             by_wrapper=True,
         )
         self._replica.watch(self)
         engine_of(manager).declare_model(module, sent=self._replica.sent)
+        self.device = next(module.parameters()).device
+        self.device_type = self.device.type
+        self.device_ids = list(options.device_ids) if options.device_ids else None
+        self.output_device = options.output_device
+        if self.device_ids and options.output_device is None:
+            self.output_device = self.device_ids[0]
+        self.is_multi_device_module = len({parameter.device for parameter in module.parameters()}) > 1
+        self.dim = options.dim
+        self.find_unused_parameters = options.find_unused_parameters
+        self.static_graph = options.static_graph
+        self.gradient_as_bucket_view = options.gradient_as_bucket_view
+        self.batched_grad_copy = options.batched_grad_copy
+        self.bucket_bytes_cap = options.bucket_bytes()
+        self.parameters_to_ignore = ignored_names(module)
+        self.mixed_precision = None
+        self.skip_all_reduce_unused_params = self.use_side_stream_for_tensor_copies = False
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out what belongs to this process: a copy, such as a mean of the weights, trains nothing."""
+        """Leave out the link to the manager: a copy, such as an averaged model, does not train."""
         return {**self.__dict__, "_replica": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Become such a copy."""
-        nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
+        """Restore a copy without calling torch's DDP, which needs a process group."""
+        nn.Module.__setstate__(self, {"_options": DDPOptions(), **state})  # type: ignore[no-untyped-call]
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("process_group", "reducer", "logger"):
+            raise MissingAttribute(
+                f"ftkit.DistributedDataParallel has no {name}: the manager averages the gradients, and "
+                "manager.allreduce() reduces other tensors"
+            )
+        return super().__getattr__(name)
+
+    def forward(self, *inputs: Any, **kwargs: Any) -> Any:
+        """Run the module; with `device_ids`, first move the inputs to its device."""
+        if self.device_ids:
+            inputs, kwargs = move_inputs(inputs, kwargs, next(self.module.parameters()).device)
+        return self.module(*inputs, **kwargs)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients on this replica; the first backward pass outside averages their sum.
+        """Accumulate gradients on this replica; the first backward pass after the context averages their sum.
 
-        When none follows, `Optimizer.step` does. Not needed with `DataLoader(accumulate=...)`.
+        If no such pass follows, `Optimizer.step` averages them. `DataLoader(accumulate=...)` does not need
+        this.
         """
         with nullcontext() if self._replica is None else self._replica.no_sync():
             yield
 
-    def forward(self, *inputs: Any, **kwargs: Any) -> Any:
-        """Run the module; with `device_ids` on inputs that are brought to its device."""
-        if self.device_ids:
-            inputs, kwargs = move_inputs(inputs, kwargs, next(self.module.parameters()).device)
-        return self.module(*inputs, **kwargs)
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        """Whether backward passes average gradients; assigning False has the effect of `no_sync()`."""
+        return self._replica is None or self._replica.syncs_gradients
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, enabled: bool) -> None:
+        if self._replica is not None:
+            self._replica.sync_gradients(enabled)
+
+    @property
+    def require_forward_param_sync(self) -> bool:
+        """Whether the buffers are due to be broadcast before the next training forward pass."""
+        return self._replica is None or self._replica.buffers.is_due
+
+    @require_forward_param_sync.setter
+    def require_forward_param_sync(self, due: bool) -> None:
+        if self._replica is not None:
+            self._replica.buffers.set_due(due)
+
+    @property
+    def broadcast_buffers(self) -> bool:
+        """Whether buffers are broadcast; all replicas must assign this in the same step."""
+        return self._options.syncs_buffers if self._replica is None else self._replica.buffers.broadcasts
+
+    @broadcast_buffers.setter
+    def broadcast_buffers(self, enabled: bool) -> None:
+        if self._replica is not None:
+            self._replica.buffers.set_broadcasts(enabled)
+
+    forward_sync_buffers = broadcast_buffers
+
+    @property
+    def modules_buffers(self) -> list[torch.Tensor]:  # type: ignore[override]  # computed, not stored
+        """The buffers that are not ignored."""
+        return [b for name, b in self.module.named_buffers() if name not in self.parameters_to_ignore]
+
+    def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:
+        """Reduce gradients as torch's `allreduce_hook`, `fp16_compress_hook` or `bf16_compress_hook` does.
+
+        Raises:
+            ConfigError: the hook is any other function.
+        """
+        self._linked().register_comm_hook(state, hook)
+
+    def join(
+        self,
+        divide_by_initial_world_size: bool = True,
+        enable: bool = True,
+        throw_on_early_termination: bool = False,
+    ) -> AbstractContextManager[None]:
+        """Raise `ConfigError` unless `enable` is False: replicas cannot run different numbers of steps."""
+        if enable:
+            raise ConfigError(_NO_JOIN)
+        return nullcontext()
+
+    def join_hook(self, **kwargs: Any) -> NoReturn:
+        """Raise `ConfigError`, as `join` does."""
+        raise ConfigError(_NO_JOIN)
+
+    def _set_static_graph(self) -> None:
+        self.static_graph = True
+        self._linked().find_unused()
+
+    def _register_builtin_comm_hook(self, comm_hook_type: object) -> NoReturn:
+        raise ConfigError("_register_builtin_comm_hook is not supported: use register_comm_hook")
+
+    def _register_buffer_comm_hook(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise ConfigError("_register_buffer_comm_hook is not supported: ftkit broadcasts the buffers itself")
+
+    def _register_fused_optim(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise ConfigError("_register_fused_optim is not supported: an update must wait for the step's vote")
+
+    def _linked(self) -> Replica:
+        if self._replica is None:
+            raise FtkitError("this DistributedDataParallel is a copy, which is not linked to a manager")
+        return self._replica

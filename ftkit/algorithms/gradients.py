@@ -14,7 +14,8 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.buckets import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan_buckets
-from ftkit.algorithms.torch_inside import ShardGroup, copy_all
+from ftkit.algorithms.sparse import restore_sparse
+from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.collectives import Collective
@@ -33,6 +34,11 @@ def _is_part(parameter: torch.Tensor, grad: torch.Tensor) -> bool:
     return not isinstance(parameter, DTensor) and grad.untyped_storage().nbytes() > grad.nbytes
 
 
+def _sum_dtype(parameter: torch.Tensor, dtype: torch.dtype | None) -> torch.dtype:
+    """Return the dtype in which a gradient is summed; a real `dtype` would drop the imaginary part."""
+    return parameter.dtype if dtype is None or parameter.is_complex() else dtype
+
+
 def _not_recorded() -> AbstractContextManager[object]:
     """Keep autograd out; within most backward passes it is, and `no_grad` would only take its time."""
     return torch.no_grad() if torch.is_grad_enabled() else nullcontext()
@@ -41,9 +47,19 @@ def _not_recorded() -> AbstractContextManager[object]:
 class Bucket:
     """Gradients that travel together; it has memory during a backward pass only, unless it is small."""
 
-    def __init__(self, parameters: list[torch.Tensor], dtype: torch.dtype, *, is_first: bool = True) -> None:
+    def __init__(
+        self,
+        parameters: list[torch.Tensor],
+        dtype: torch.dtype,
+        *,
+        is_first: bool = True,
+        has_flag: bool = False,
+    ) -> None:
         """`dtype` is that of the sums; of many small buckets only the first keeps its memory."""
         self.parameters = parameters
+        self.has_flag = has_flag
+        """Whether one extra element tells all replicas that any of them has set `flag`."""
+        self.flag = False
         self._dtype = dtype
         self._device = parameters[0].device
         self.copied_late = any(
@@ -54,9 +70,11 @@ class Bucket:
         self._size = 0
         for parameter in parameters:
             # As the parameter lies in memory, so that copies run over both in one direction.
-            packed = torch.empty_like(local(parameter.detach()), device="meta")
+            own = local(parameter.detach())
+            packed = torch.empty_like(torch.empty_strided(own.shape, own.stride(), device="meta"))
             self._layout.append((packed.size(), packed.stride(), self._size))
             self._size += packed.numel()
+        self._size += has_flag
         self.nbytes = self._size * dtype.itemsize
         self._keeps_memory = is_first and self.nbytes <= FIRST_BUCKET_BYTES and self._device.type == "cpu"
         """Since it takes less time to copy a little than to get memory anew."""
@@ -79,10 +97,18 @@ class Bucket:
                     # Tensor parallelism leaves sums that its ranks have yet to add up. They do so here, in
                     # one order, and not in `refill`, which a rank may have to do alone.
                     parameter.grad = grad.redistribute(placements=parameter.placements)
-            elif grad is not None and grad.is_sparse:
+            elif grad is None:
+                continue
+            elif grad.layout is not torch.strided:
                 parameter.grad = grad.to_dense()
+            elif grad.is_conj() or grad.is_neg():  # such a view would apply its sign to the average as well
+                parameter.grad = grad.resolve_conj().resolve_neg()
         self._copy(divisor)
         return self._flat
+
+    def is_flagged(self) -> bool:
+        """Return True if any replica has set `flag`; call this after the reduction and before `free`."""
+        return self.has_flag and bool(self._flat[-1])
 
     def refill(self) -> None:
         """Put the own gradients back in place of half an average."""
@@ -101,7 +127,12 @@ class Bucket:
                 copy_all(into, own)
             else:
                 for view, grad in zip(into, own, strict=True):
-                    torch.mul(grad, 1 / divisor, out=view)
+                    if type(grad) is torch.Tensor:
+                        torch.mul(grad, 1 / divisor, out=view)
+                    else:  # a subclass may not support `out=`
+                        view.copy_(grad).mul_(1 / divisor)
+            if self.has_flag:
+                self._flat[-1] = float(self.flag)
 
     def hand_out(self, *, copies: bool = True) -> None:
         """Make the averages the parameters' gradients: copy them, or let these lie where the averages are.
@@ -117,7 +148,7 @@ class Bucket:
                     parameter.grad = torch.empty_like(parameter)
                 grad = local(parameter.grad)
                 is_elsewhere = grad.dtype != view.dtype or grad.device != view.device
-                if copies or is_elsewhere or _is_part(parameter, grad):
+                if copies or is_elsewhere or type(grad) is not torch.Tensor or _is_part(parameter, grad):
                     into.append(grad)
                     averages.append(view)
                 else:
@@ -135,29 +166,20 @@ class Bucket:
         self.views, self._flat = [], torch.empty(0)
 
 
-def in_order(module: torch.nn.Module, groups: list[ShardGroup]) -> list[tuple[str, torch.Tensor]]:
-    """Return the parameters with their names, those first whose gradients come last (H4)."""
-    places: dict[torch.Tensor, int] = {}
-    for place, part in enumerate(module.modules()):
-        for parameter in part.parameters(recurse=False):
-            places.setdefault(parameter, place)
-    for group in groups:
-        places |= dict.fromkeys(group.parameters, group.place)
-    return sorted(module.named_parameters(), key=lambda item: places[item[1]])
-
-
 def cut_buckets(
     parameters: list[torch.Tensor],
     *,
     dtype: torch.dtype | None = None,
     cap: int = BUCKET_BYTES,
     by_whole: bool = False,
+    has_flag: bool = False,
 ) -> list[Bucket]:
     """Decide which parameters' gradients travel together; `dtype` is that of the sums, if not their own.
 
-    `by_whole`: that does not depend on how much of them lies on this rank.
+    `by_whole`: that does not depend on how much of them lies on this rank. `has_flag`: the last bucket
+    carries a flag.
     """
-    dtypes = [dtype or p.dtype for p in parameters]
+    dtypes = [_sum_dtype(p, dtype) for p in parameters]
     cut = plan_buckets(
         [
             (p if by_whole else local(p.detach())).numel() * kind.itemsize
@@ -167,7 +189,12 @@ def cut_buckets(
         cap=cap,
     )
     return [
-        Bucket([parameters[i] for i in indices], dtypes[indices[0]], is_first=indices is cut[0])
+        Bucket(
+            [parameters[i] for i in indices],
+            dtypes[indices[0]],
+            is_first=indices is cut[0],
+            has_flag=has_flag and indices is cut[-1],
+        )
         for indices in cut
     ]
 
@@ -184,15 +211,20 @@ def hand_out(
     averages: list[Collective],
     *,
     copies: bool = True,
-) -> None:
-    """Wait for the averages of all buckets, and make them the gradients unless the step is lost (H3)."""
+) -> bool:
+    """Wait for the averages of all buckets, and make them the gradients unless the step has failed (H3).
+
+    Returns whether any replica has set the flag of the last bucket.
+    """
     for average in averages:
         average.wait()
     is_lost = manager.errored() is not None
+    is_flagged = bool(buckets) and not is_lost and buckets[-1].is_flagged()
     for bucket in buckets:
         if not is_lost:
             bucket.hand_out(copies=copies)
         bucket.free(is_lost=is_lost)
+    return is_flagged
 
 
 def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torch.Tensor]) -> None:
@@ -204,6 +236,10 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     as they are, and the vote will say so.
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
-    buckets = cut_buckets([p for p in given if p.requires_grad])
-    hand_out(manager, buckets, send(manager, buckets))
-    engine_of(manager).passes.note_averaged(math.inf)
+    engine, trained = engine_of(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
+    buckets, own = cut_buckets(trained, has_flag=True), [p.grad for p in trained]
+    if buckets:
+        buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
+    if hand_out(manager, buckets, send(manager, buckets)):
+        restore_sparse(manager, trained, own)
+    engine.passes.note_averaged(math.inf)

@@ -10,6 +10,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard as torch_fully_shard
 
 from ftkit.algorithms.buckets import BUCKET_BYTES
+from ftkit.algorithms.ddp_options import DDPOptions
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, engine_of
@@ -21,6 +22,7 @@ def replicate(
     *,
     reduce_dtype: torch.dtype | None = None,
     bucket_bytes: int = BUCKET_BYTES,
+    **ddp_options: Any,
 ) -> Replica:
     """Have each backward pass average the gradients over the replica groups before it returns.
 
@@ -38,12 +40,22 @@ def replicate(
         module: the model, or a list of a pipeline's stages.
         reduce_dtype: of the sums over the groups, if not that of the parameters.
         bucket_bytes: how much travels together.
+        ddp_options: keyword arguments of torch's DDP, such as `broadcast_buffers` or
+            `find_unused_parameters`; see docs/options.md.
 
     Raises:
         ConfigError: a model that cannot be averaged.
     """
     modules = [module] if isinstance(module, nn.Module) else list(module)
-    replica = Replica(manager, modules, reduce_dtype=reduce_dtype, bucket_bytes=bucket_bytes)
+    options = DDPOptions.parse(ddp_options)
+    replica = Replica(
+        manager,
+        modules,
+        reduce_dtype=reduce_dtype,
+        bucket_bytes=options.bucket_bytes(bucket_bytes),
+        options=options,
+        is_pipeline=not isinstance(module, nn.Module),
+    )
     for part in modules:
         if part is module:
             replica.watch(part)

@@ -1,65 +1,69 @@
-"""Average the gradients of a model over the replica groups, however it is parallelized inside of a group.
+"""Average a model's gradients over the replica groups, however the model is parallelized inside a group.
 
-Decides when gradients leave, and when the averages are handed out. A rank waits for other groups at the end
-of a backward pass only (H1): within one, the ranks of its own group wait for it in collectives of the user's.
+This module decides when gradients are sent and when they are replaced with the averages. A rank waits for
+other groups only at the end of a backward pass (H1), because during the pass the other ranks of its group
+wait for it in the script's own collectives.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.buckets import FIRST_BUCKET_BYTES
-from ftkit.algorithms.gradients import Bucket, cut_buckets, hand_out, in_order
+from ftkit.algorithms.buffers import Buffers
+from ftkit.algorithms.ddp_options import DDPOptions, dtype_of_hook
+from ftkit.algorithms.forward_writes import ForwardWrites
+from ftkit.algorithms.gradients import Bucket, cut_buckets, hand_out
+from ftkit.algorithms.inventory import Inventory
 from ftkit.algorithms.pipeline import follow_schedules
+from ftkit.algorithms.sparse import average_sparse
+from ftkit.algorithms.sync_batchnorm import SyncBatchNorms
 from ftkit.algorithms.torch_inside import (
     OUTSIDE,
     ModuleHook,
     ScheduleStep,
-    ShardGroup,
+    accumulates_all_gradients,
     at_end_of_backward,
     backward_id,
     hook_gradients,
-    is_compiled,
-    refuse_fsdp1,
-    shard_groups,
+    outside_compiler,
     watch_backward,
 )
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.collectives import Collective
-from ftkit.runtime.state import reshard
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass
 class _Pass:
-    """One backward pass on its way."""
+    """A backward pass in progress."""
 
     number: int
     averages: bool
-    """Whether it ends in averages; else gradients are only accumulated."""
+    """Whether the pass averages its gradients; otherwise it only accumulates them."""
     buckets: list[Bucket]
     arrived: set[torch.Tensor] = field(default_factory=set)
     sent: list[Collective] = field(default_factory=list)
-    """Of the buckets that have left, in their order."""
+    """The reductions of the buckets that were sent, in order."""
     nested: bool = False
-    """Whether there are others within it, for what is checkpointed: then a gradient may come in parts."""
+    """Whether reentrant checkpointing runs passes inside this one, so that a gradient may arrive in parts."""
     streams: set[torch.cuda.Stream] = field(default_factory=set)
-    """On a GPU: where gradients are computed."""
+    """The CUDA streams on which gradients are computed."""
 
 
 class Replica:
-    """What averages the gradients of one model, or of one rank's stages of it; see `replicate`."""
+    """Averages the gradients of one model, or of one rank's pipeline stages; see `replicate`."""
 
     def __init__(
         self,
@@ -69,141 +73,278 @@ class Replica:
         bucket_bytes: int,
         reduce_dtype: torch.dtype | None = None,
         codec: Codec | None = None,
-        finds_unused: bool = False,
+        options: DDPOptions | None = None,
         by_wrapper: bool = False,
+        is_pipeline: bool = False,
     ) -> None:
-        """`finds_unused`: what no replica has used in a step is left without a gradient.
+        """Install the hooks on the modules' parameters.
 
-        `by_wrapper`: only backward passes through what is given to `watch` average; `end` sees to others.
+        With `by_wrapper`, only backward passes through the module given to `watch` average their gradients,
+        and `end` averages those of other passes.
         """
         self._manager, self._modules = manager, modules
         self._engine = engine_of(manager)
-        self._all: dict[torch.Tensor, str] = {}
-        """The names of the parameters, in the order of the buckets."""
-        self._trained: list[bool] = []
-        """Whether each of them is trained now."""
-        self._names: dict[torch.Tensor, str] = {}
-        """Of those that are."""
-        self._groups: dict[torch.Tensor, list[ShardGroup]] = {}
-        """What FSDP2 gathers together in the module of a parameter."""
-        self._places: dict[torch.Tensor, int] = {}
-        """The order of the parameters in the modules, whatever FSDP2 gathers together."""
-        for module in modules:
-            refuse_fsdp1(module)
-            reshard(module)  # after an evaluation `parameters()` are the gathered weights
-            groups = shard_groups(module)
-            self._places |= {p: len(self._places) + at for at, p in enumerate(module.parameters())}
-            for name, parameter in in_order(module, groups):
-                self._all[parameter], self._groups[parameter] = name, groups
-        self._is_sharded = any(self._groups.values())
-        self.parameters: Set[torch.Tensor] = self._all.keys()
-        self.num_shards = max((g.ranks for groups in self._groups.values() for g in groups), default=1)
-        _check(manager.settings.group_world_size, self._all)
+        self._options = options = options or DDPOptions()
+        self._model = Inventory(modules)
+        self._model.check(manager.settings.group_world_size)
+        self.parameters: Set[torch.Tensor] = self._model.names.keys()
+        self.num_shards = self._model.num_shards
         self.pipeline: torch.distributed.ProcessGroup | None = None
+        self._trained: list[bool] = []
+        """The value of `requires_grad` of each parameter when `_names` was computed."""
+        self._names: dict[torch.Tensor, str] = {}
+        """The names of the parameters whose gradients are averaged."""
         self._in_schedule = False
         self._reduce_dtype, self._bucket_bytes, self._codec = reduce_dtype, bucket_bytes, codec
-        self._finds_unused, self._by_wrapper = finds_unused, by_wrapper
+        self._finds_unused, self._by_wrapper = options.finds_unused, by_wrapper
+        broadcasts = options.syncs_buffers and not (self._model.is_sharded or is_pipeline)
+        self.buffers = Buffers(manager, broadcasts=broadcasts, has_bucket_flag=codec is None)
+        self._writes, self._batch_norms = ForwardWrites(manager), SyncBatchNorms(manager)
         how = codec.name if codec is not None else reduce_dtype or "they are"
-        unused = ", and which are used" if finds_unused else ""
-        self.sent = f"as {how} in buckets of {bucket_bytes} bytes{unused}"
-        """How gradients are, in which all replicas must agree."""
-        self._cut: dict[bool, list[Bucket]] = {}
-        """The buckets: for groups that divide the model in different ways, and for those that do it alike."""
-        self._checked = False
+        unused = ", and which are used" if self._finds_unused else ""
+        buffers = "" if options.syncs_buffers else ", without buffers"
+        self.sent = f"as {how} in buckets of {bucket_bytes} bytes{unused}{buffers}"
+        """A description of how gradients are sent, which must be equal on all replicas."""
+        self._cut: dict[tuple[bool, bool], list[Bucket]] = {}
+        """The buckets, by whether the groups' sharding layouts differ and whether they carry a flag."""
+        self._checked = self._is_removed = False
         self._pass: _Pass | None = None
         self.came: int | None = None
-        self._enabled, self._has_told = True, False
+        self.syncs_gradients, self._has_told = True, False
         self._owes_in = 0
-        """The step in which gradients were accumulated, but not averaged."""
+        """The step in which gradients were accumulated but not averaged."""
+        self._expects_in = 0
+        """The step in which a forward pass through the wrapper still awaits its backward pass."""
+        self._redirected_in = 0
+        """The step in which `forward_pass` is running."""
         self._held_back = False
-        """Whether FSDP2 was told not even to reduce what the last backward pass has computed."""
-        self._hooks = hook_gradients(self._all, self._arrived)
-        if not by_wrapper:
-            self._hooks.append(follow_schedules(modules, self._scheduled))
-        self._see_what_is_trained()
+        """Whether the script has told FSDP2 not to reduce the gradients of the last backward pass."""
+        self._initial: list[tuple[torch.Tensor, torch.Tensor]] = []
+        """Tensors that DDP does not synchronize at the start, each with a copy of this replica's value."""
+        self._gradient_hooks: list[Any] = []
+        self._hooks = [] if by_wrapper else [follow_schedules(modules, self._scheduled)]
+        num_wrappers = len(self._engine.passes.replicas)
         self._engine.passes.add_replica(self, self.end)
+        self._follow_model()
+        if len(self._engine.passes.replicas) > num_wrappers:  # otherwise all replicas wrap the model again
+            self._adopt_peer_state()
         self._engine.on_give_up(self._forget)
+        manager.on_vote(self._before_vote)
+        manager.on_abort(self._roll_back)
+        manager.on_heal(self._healed)
 
-    def _see_what_is_trained(self) -> None:
-        """Follow a script that freezes and unfreezes parameters.
-
-        The buckets follow from what is trained now (H4): a replica that joins does not know what was before.
-        """
-        trained = [parameter.requires_grad for parameter in self._all]
-        if trained != self._trained:
-            self._trained = trained
-            self._names = {
-                parameter: name for parameter, name in self._all.items() if parameter.requires_grad
-            }
-            self._cut.clear()
-
-    @property
-    def _buckets(self) -> list[Bucket]:
-        """What travels together; cut in the first backward, when the parameters are where they will stay."""
-        differ = self._engine.cuts_differ()
-        if differ not in self._cut:
-            order = sorted(self._names, key=self._places.__getitem__) if differ else list(self._names)
-            self._cut[differ] = cut_buckets(
-                order, dtype=self._reduce_dtype, cap=self._bucket_bytes, by_whole=differ
-            )
-        return self._cut[differ]
+    # -- what scripts and adapters call --------------------------------------------------------------
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients in this group; the first backward outside averages the sum.
+        """Accumulate gradients in this group; the first backward pass after the context averages their sum.
 
-        When none follows, `Optimizer.step` does. Not needed with `DataLoader(accumulate=...)`.
+        If no such pass follows, `Optimizer.step` averages them. `DataLoader(accumulate=...)` does not need
+        this.
         """
-        before, self._enabled = self._enabled, False
+        before, self.syncs_gradients = self.syncs_gradients, False
         try:
             yield
         finally:
-            self._enabled = before
+            self.syncs_gradients = before
+
+    def sync_gradients(self, enabled: bool) -> None:
+        """Turn averaging in backward passes on or off, as DDP's `require_backward_grad_sync` does."""
+        self.syncs_gradients = enabled
+
+    def find_unused(self) -> None:
+        """Leave parameters that no replica has used without a gradient from now on."""
+        self._finds_unused = True
+
+    def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:
+        """Reduce gradients as torch's `allreduce_hook`, `fp16_compress_hook` or `bf16_compress_hook` does.
+
+        All replicas must register the same hook.
+
+        Raises:
+            ConfigError: the hook is any other function, or the gradients are quantized.
+        """
+        if self._codec is not None:
+            raise ConfigError("register_comm_hook cannot be combined with should_quantize")
+        self._reduce_dtype = dtype_of_hook(state, hook) or self._reduce_dtype
+        self._cut.clear()
+
+    @contextmanager
+    def forward_pass(self) -> Iterator[None]:
+        """Treat the body as one training forward pass, for frameworks that bypass the module's `forward`.
+
+        The buffers are broadcast before it, and restored if the step fails.
+        """
+        self._manager.start_step()
+        self._before_forward(accumulates=not self.syncs_gradients)
+        before, self._redirected_in = self._redirected_in, self._engine.passes.step
+        try:
+            yield
+        finally:
+            self._redirected_in = before
+            self._writes.after_forward()
 
     def average(self) -> None:
-        """Average what the gradients are now, after passes under `no_sync` that no other one follows."""
+        """Average the current gradients, after passes under `no_sync` that no synchronized pass follows."""
         self._make_ready()
         self._pass = _Pass(OUTSIDE, True, self._buckets)
         self._finish()
 
-    def state_dict(self) -> object:
-        """Return what the replicas have agreed on about the model, for a replica that joins."""
-        return None
+    def refresh(self) -> None:
+        """Read the model's parameters, buffers and submodules again, after its structure has changed.
+
+        A heal and a training forward pass do this automatically.
+        """
+        if not self._model.is_sharded:  # FSDP2 swaps parameters all the time, and cannot add any
+            self._model = Inventory(self._modules)
+            self._follow_model()
 
     def remove(self) -> None:
-        """Take the hooks off the model; its gradients stay in this group from now on."""
-        while self._hooks:
-            self._hooks.pop().remove()
+        """Remove all hooks from the model, so that its gradients and buffers stay local from now on."""
+        self._is_removed = True
+        for hook in (*self._hooks, *self._gradient_hooks):
+            hook.remove()
+        self._hooks, self._gradient_hooks = [], []
+        self._batch_norms.remove()
 
     def watch(self, module: nn.Module) -> None:
-        """Start the step in the module's forward, when in training mode, and follow its backward passes."""
+        """Start the step in the module's training forward passes, and follow its backward passes."""
         passes = self._engine.passes
         passes.watch()
 
         def begun() -> None:
-            self.came = backward_id()
+            self.came = number = backward_id()
             self._held_back = not self._fsdp_averages()
-            passes.begin_backward(accumulates=self._held_back or not self._enabled)
-            if self._by_wrapper and not (passes.by_hand or passes.more_follow):
-                number = backward_id()
-                if self._pass is None or self._pass.number != number:
-                    self._begin(number)
-
-        def follow(module: nn.Module, _: object, output: object) -> None:
-            follows = torch.is_grad_enabled() and not self._in_schedule
-            if follows and not watch_backward(output, begun, passes.end_backward):
-                passes.end_backward()  # nobody will know
+            passes.begin_backward(accumulates=self._held_back or not self.syncs_gradients)
+            if not self._by_wrapper or passes.by_hand or passes.more_follow:
+                return
+            if not accumulates_all_gradients():  # the script may assign what `autograd.grad` returns
+                self._owes_in = passes.step
+            elif self._pass is None or self._pass.number != number:
+                self._begin(number)
 
         def start(module: nn.Module, _: object) -> None:
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
                 self._manager.start_step()
-                passes.begin_forward(accumulates=not (self._enabled and self._fsdp_averages()))
-                if not self._checked:
-                    self._check_hooks()
+                accumulates = not (self.syncs_gradients and self._fsdp_averages())
+                passes.begin_forward(accumulates=accumulates)
+                self._expects_in = 0 if accumulates else passes.step
+                if self._redirected_in != passes.step and backward_id() == OUTSIDE:
+                    self._before_forward(accumulates=accumulates)
 
-        # Before FSDP gathers the weights, which may heal in here.
-        self._hooks.append(module.register_forward_pre_hook(ModuleHook(start), prepend=True))
-        self._hooks.append(module.register_forward_hook(ModuleHook(follow)))
+        def follow(module: nn.Module, _: object, output: object) -> None:
+            if not torch.is_grad_enabled() or self._in_schedule:
+                return
+            if self._redirected_in != passes.step:
+                self._writes.after_forward()
+            if not watch_backward(output, begun, passes.end_backward):
+                passes.end_backward()  # the output has no tensor on which a backward pass could be seen
+
+        # A heal may happen in `start`, so it must run before FSDP gathers the weights.
+        self._hooks.append(
+            module.register_forward_pre_hook(ModuleHook(outside_compiler(start)), prepend=True)
+        )
+        self._hooks.append(module.register_forward_hook(ModuleHook(outside_compiler(follow))))
+
+    # -- the model -----------------------------------------------------------------------------------
+
+    def _follow_model(self) -> None:
+        """Attach everything to the parameters and modules in the inventory."""
+        model = self._model
+        self.parameters, self._trained = model.names.keys(), []
+        for hook in self._gradient_hooks:
+            hook.remove()
+        self._gradient_hooks = hook_gradients(model.averaged, self._arrived)
+        self._see_what_is_trained()
+        for parameter in model.names.keys() - model.averaged.keys():
+            self._engine.state.divergence.excuse(parameter)
+        self.buffers.follow(model.modules.items(), model.ignored, model.device)
+        if not model.is_sharded:
+            self._writes.follow(model.averaged, model.modules.values())
+        for module in self._modules:
+            self._batch_norms.install(module)
+
+    def _see_what_is_trained(self) -> None:
+        """Follow a script that freezes and unfreezes parameters.
+
+        The buckets depend only on what is trained now (H4), because a joining replica does not know the
+        history.
+        """
+        averaged = self._model.averaged
+        trained = [parameter.requires_grad for parameter in averaged]
+        if trained != self._trained:
+            self._trained = trained
+            self._names = {parameter: name for parameter, name in averaged.items() if parameter.requires_grad}
+            self._cut.clear()
+
+    @property
+    def _buckets(self) -> list[Bucket]:
+        """The buckets, planned in the first backward pass, when the parameters are on their device."""
+        differ = self._engine.cuts_differ()
+        key = differ, self.buffers.uses_bucket_flag and not differ
+        if key not in self._cut:
+            if differ:
+                order = [parameter for parameter in self._model.registered if parameter in self._names]
+            else:
+                order = [parameter for parameter in self._names if parameter not in self._model.sparse]
+            self._cut[key] = cut_buckets(
+                order, dtype=self._reduce_dtype, cap=self._bucket_bytes, by_whole=differ, has_flag=key[1]
+            )
+        return self._cut[key]
+
+    def _before_forward(self, *, accumulates: bool) -> None:
+        if not self._checked:
+            self._check_hooks()
+        if self._model.is_outdated():
+            self.refresh()
+        self.buffers.before_forward(accumulates=accumulates or self._engine.passes.more_follow)
+        self._writes.before_forward()
+
+    def _check_hooks(self) -> None:
+        self._checked = True
+        self._model.refuse_replaced()
+
+    # -- votes and heals -----------------------------------------------------------------------------
+
+    def _before_vote(self) -> None:
+        if not self._is_removed:
+            self._initial = []
+            self._writes.after_forward()  # with manual optimization, the update is inside `forward_pass`
+            self.buffers.before_vote()
+
+    def _roll_back(self) -> None:
+        if not self._is_removed:
+            self._writes.roll_back()
+            self.buffers.roll_back()
+
+    def state_dict(self) -> object:
+        """Return what the replicas have agreed on about the model, for a replica that joins.
+
+        This is called before every heal. Before the first step, it also copies the tensors that the heal must
+        not overwrite.
+        """
+        if not self._manager.current_step() and not self._initial:
+            own = self._model.ignored_tensors()
+            own += [] if self._options.syncs_initial_buffers else self.buffers.tensors()
+            self._initial = [(tensor, tensor.detach().clone()) for tensor in own]
+        return {"buffers": self.buffers.state_dict(), "written": self._writes.state_dict()}
+
+    def _healed(self) -> None:
+        initial, self._initial = self._initial, []
+        if self._is_removed:
+            return
+        for tensor, copy in () if self._manager.current_step() else initial:
+            tensor.data.copy_(copy)
+        self.refresh()
+        self._adopt_peer_state()
+
+    def _adopt_peer_state(self) -> None:
+        state = self._engine.passes.received_for(self)
+        if isinstance(state, Mapping):
+            self.buffers.load_state_dict(state["buffers"])
+            self._writes.load_state_dict(state["written"])
+
+    # -- pipelines -----------------------------------------------------------------------------------
 
     @contextmanager
     def _scheduled(self, step: ScheduleStep) -> Iterator[None]:
@@ -211,12 +352,12 @@ class Replica:
         passes, self.pipeline = self._engine.passes, step.ranks
         if step.trains:
             self._manager.start_step()
-            accumulates = not (self._enabled and step.is_last)
+            accumulates = not (self.syncs_gradients and step.is_last)
             passes.begin_forward(accumulates=accumulates)
             passes.begin_backward(accumulates=accumulates)
             if not self._checked:
                 self._check_hooks()
-            if step.scales and (passes.more_follow or not self._enabled) and not self._has_told:
+            if step.scales and (passes.more_follow or not self.syncs_gradients) and not self._has_told:
                 self._has_told = True
                 logger.warning(
                     "each step of this schedule divides all that is accumulated, so that earlier batches "
@@ -229,22 +370,10 @@ class Replica:
             self._in_schedule = False
         if step.trains:
             passes.end_backward()
-            self._held_back = self._is_sharded and not step.is_last
+            self._held_back = self._model.is_sharded and not step.is_last
             self._owes_in = passes.step  # some schedules write gradients themselves, past all hooks
             if not (passes.by_hand or passes.more_follow):
                 self.average()
-
-    def _check_hooks(self) -> None:
-        """See that the parameters are still those with hooks: else their gradients would not be averaged."""
-        self._checked = True
-        for module in self._modules:
-            reshard(module)
-            new = [name for name, p in module.named_parameters() if p.requires_grad and p not in self._all]
-            if new:
-                raise ConfigError(
-                    f"{new[0]} is not the parameter that ftkit.replicate has seen (`to_empty` makes new "
-                    "ones); call it afterwards"
-                )
 
     # -- a backward pass -----------------------------------------------------------------------------
 
@@ -254,8 +383,10 @@ class Replica:
         if self._by_wrapper and passes.is_of_another(number, parameter, self):
             return
         self._owes_in, self._held_back = passes.step, False
-        if not self._enabled or passes.more_follow or self._in_schedule or number == OUTSIDE:
+        if not self.syncs_gradients or passes.more_follow or self._in_schedule or number == OUTSIDE:
             return
+        if self._by_wrapper and running is None and (self.came == number or self._expects_in == passes.step):
+            running = self._begin(number, parameter)  # the loss does not depend on the output's own gradient
         if self._by_wrapper:
             if running is None:
                 if not self._has_told:
@@ -297,15 +428,15 @@ class Replica:
         self._pass = running = _Pass(number, self._fsdp_averages(parameter), self._buckets)
         if running.averages:
             # Where FSDP2 shards, once more from there: it reduces what is left in such a callback, too.
-            end = partial(at_end_of_backward, self._finish) if self._is_sharded else self._finish
+            end = partial(at_end_of_backward, self._finish) if self._model.is_sharded else self._finish
             at_end_of_backward(end)
         return running
 
     def _fsdp_averages(self, parameter: torch.Tensor | None = None) -> bool:
         """Say whether the script lets FSDP2 average in the module of a parameter, by default the first."""
-        if not self._is_sharded:
+        if not self._model.is_sharded:
             return True
-        groups = self._groups[next(iter(self._all)) if parameter is None else parameter]
+        groups = self._model.groups[next(iter(self._model.names)) if parameter is None else parameter]
         return not groups or any(group.averages for group in groups)
 
     def _is_next_complete(self, running: _Pass) -> bool:
@@ -325,6 +456,8 @@ class Replica:
         # A GPU is faster when all are copied in one go and divided in another; so is a processor's cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
         divisor = 1 if two_goes else self._engine.num_contributors()
+        if bucket.has_flag:
+            bucket.flag = self.buffers.wants_review()
         buffer = bucket.fill(divisor)
         differ = self._engine.cuts_differ()
         parts = dict(zip(bucket.parameters, bucket.views, strict=True)) if differ else None
@@ -340,10 +473,14 @@ class Replica:
         while len(running.sent) < len(running.buckets):
             self._send(running)
         unused = self._unused_by_all() if self._finds_unused and self._names else []
-        hand_out(self._manager, running.buckets, running.sent, copies=False)
+        if hand_out(self._manager, running.buckets, running.sent, copies=False):
+            self.buffers.request_review()
+        sparse = [p for p in self._model.sparse if p.requires_grad]
+        if sparse and not self._engine.cuts_differ():
+            average_sparse(self._manager, sparse)
         for parameter in unused:
             parameter.grad = None
-        self._owes_in = 0
+        self._owes_in = self._expects_in = 0
 
     def _unused_by_all(self) -> list[torch.Tensor]:
         """Return the parameters for which no replica has a gradient; none when the step is lost."""
@@ -364,7 +501,7 @@ class Replica:
         self._forget()
         if running is not None and running.averages:
             self._engine.break_off_backward()  # an exception has ended it: what is there is no gradient
-        if self._manager.errored() is not None:
+        if self._is_removed or self._manager.errored() is not None:
             return
         if held_back:
             raise FtkitError(
@@ -377,17 +514,3 @@ class Replica:
         """Average what was only accumulated in this step."""
         if self._owes_in == self._engine.passes.step:
             self.average()
-
-
-def _check(ranks: int, names: dict[torch.Tensor, str]) -> None:
-    """Refuse what cannot be averaged over groups of so many ranks."""
-    if not any(parameter.requires_grad for parameter in names):
-        raise ConfigError("no parameter requires a gradient: there is nothing to average")
-    if is_compiled():
-        raise ConfigError("compiled autograd does not tell when a gradient is there; turn it off")
-    for parameter, name in names.items():
-        if isinstance(parameter, DTensor) and int(parameter.device_mesh.mesh.max()) >= ranks:
-            raise ConfigError(
-                f"{name} is spread over the ranks {parameter.device_mesh.mesh.flatten().tolist()}, but this "
-                f"replica group has {ranks}: a mesh stays within its group, ftkit averages over the others"
-            )

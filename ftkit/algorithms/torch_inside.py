@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -15,6 +15,9 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import _find_tensors
 
 from ftkit.errors import ConfigError
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 OUTSIDE = -1
 """The id of what happens outside of autograd, as in the schedules of pipelines."""
@@ -77,6 +80,57 @@ _watch_uncompiled: Callable[[object, Callable[[], None], Callable[[], None]], bo
     watch_backward
 )
 """A compiled forward stops before it. Always to go this way would cost more than the rest of it."""
+
+
+def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a function so that `torch.compile` calls it without tracing it."""
+    untraced: Callable[P, T] = _torch._disable_dynamo(fn)
+
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        return (untraced if torch.compiler.is_compiling() else fn)(*args, **kwargs)
+
+    return call
+
+
+def accumulates_all_gradients() -> bool:
+    """Return False inside `autograd.grad` and `backward(inputs=...)`, which may write to no `.grad`."""
+    return bool(_torch.autograd._is_checkpoint_valid())
+
+
+def versions(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Return the counters that in-place operations increment; writes through `.data` do not."""
+    return [tensor._version for tensor in tensors]
+
+
+def buffers_of(module: torch.nn.Module) -> dict[str, torch.Tensor | None]:
+    """Return the live dict of a module's own buffers, including those that are None."""
+    return module._buffers
+
+
+def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:
+    """Return the live dicts that hold the parameters and submodules of a module and its descendants."""
+    return [table for part in module.modules() for table in (part._parameters, part._modules)]
+
+
+def ignored_names(module: torch.nn.Module) -> set[str]:
+    """Return the parameters and buffers that DDP must ignore; a top-level name may begin with a dot."""
+    return {name.removeprefix(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())}
+
+
+def steps_in_backward(parameter: torch.Tensor) -> bool:
+    """Return True if torch's `_apply_optimizer_in_backward` has attached an optimizer to the parameter."""
+    return hasattr(parameter, "_in_backward_optimizers")
+
+
+def keeps_running_statistics(module: torch.nn.Module) -> bool:
+    """Return True for torch's own normalization layers; a subclass may read the statistics in training."""
+    return type(module).__module__ in ("torch.nn.modules.batchnorm", "torch.nn.modules.instancenorm")
+
+
+def check_batch_norm_input(layer: Any, x: torch.Tensor) -> None:
+    """Raise the errors that `SyncBatchNorm.forward` raises for a malformed input."""
+    layer._check_input_dim(x)
+    layer._check_non_zero_input_channels(x)
 
 
 def stop_workers(batches: object) -> None:

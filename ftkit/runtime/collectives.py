@@ -15,14 +15,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 
 import torch
 from torch.distributed import Work
 from torch.futures import Future
 
-from ftkit.errors import GroupError
+from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.quantized import Codec
 from ftkit.groups.recut import Part
 from ftkit.groups.work import in_stream_order
@@ -76,8 +76,22 @@ class Collective:
     """Whether the result, or that there is none, may be known."""
     _future: Future[torch.Tensor] | None = None
     """Made for who asks; on a device at once, since there it also lets one stream wait for another."""
+    _given: torch.Tensor = field(init=False)
+    """The caller's tensor; `tensor` is a real view of it, or a copy if it cannot be reduced in place."""
+    _is_copy: bool = False
 
     def __post_init__(self) -> None:
+        self._given = tensor = self.tensor
+        if not self.held:  # a bucket is always flat
+            if tensor.layout is not torch.strided:
+                raise ConfigError(
+                    f"allreduce takes dense tensors, not {tensor.layout}: call to_dense() first"
+                )
+            tensor = tensor.detach()
+            self.tensor = tensor.resolve_conj().resolve_neg().contiguous()
+            self._is_copy = self.tensor is not tensor
+        if self.tensor.is_complex() and not self.parts:
+            self.tensor = torch.view_as_real(self.tensor).view(-1)
         if self.tensor.device.type != "cpu":
             self._future = Future(devices=[self.tensor.device])
 
@@ -100,15 +114,18 @@ class Collective:
             if self._future is None:
                 self._future = Future()
                 if self.handed_out:
-                    self._future.set_result(self.tensor)
+                    self._future.set_result(self._given)
             return self._future
 
     def hand_out(self) -> None:
         """Let go who waits for the result, once; the owner's lock is held."""
         if not self.handed_out:
             self.handed_out = True
+            if self._is_copy and self.done:
+                given = self._given.detach()
+                given.copy_(self.tensor.view(given.dtype).view(given.shape))
             if self._future is not None:
-                self._future.set_result(self.tensor)
+                self._future.set_result(self._given)
 
 
 class Collectives:

@@ -121,7 +121,7 @@ def _plain(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
         elif torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
             continue
         elif tensor.layout is not torch.strided:
-            sparse = tensor.detach().to_sparse_coo().coalesce()
+            sparse = tensor.detach().to_sparse(layout=torch.sparse_coo).coalesce()
             yield from _plain([sparse.indices(), sparse.values()])
         elif tensor.is_quantized:
             yield from _plain([tensor.int_repr()])

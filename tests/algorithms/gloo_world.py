@@ -9,17 +9,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import TypeVar
 
 import torch
 
 from ftkit.config import Settings
+from ftkit.core.rank import Rank
 from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.store import RendezvousStore
 from ftkit.runtime.collectives import Collective, Collectives
 from ftkit.runtime.passes import Passes
+from ftkit.runtime.state import StateRegistry
 
 T = TypeVar("T")
 
@@ -43,6 +46,8 @@ class GlooManager:
         self.models: list[torch.nn.Module] = []
         self.starts = 0
         self.passes = Passes()
+        self.state = StateRegistry()
+        self.step = SimpleNamespace(rank=Rank(str(rank)))
         self._engine = self
         self.form("first", rank, size)
 
@@ -99,6 +104,15 @@ class GlooManager:
 
     def on_vote(self, fn: Callable[[], None]) -> None:
         """There are no votes here."""
+
+    def on_abort(self, fn: Callable[[], None]) -> None:
+        """No vote fails here."""
+
+    def on_heal(self, fn: Callable[[], None]) -> None:
+        """No replica heals here."""
+
+    def share(self) -> float:
+        return 1 / self._size
 
     def on_give_up(self, fn: Callable[[], None]) -> None:
         """No step is given up here."""

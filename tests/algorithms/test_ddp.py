@@ -486,20 +486,6 @@ def test_evaluation_starts_no_step() -> None:
         assert on_all(evaluate) == [0]
 
 
-def test_buffers_stay_local_and_the_state_dict_is_that_of_ddp() -> None:
-    def train(manager: GlooManager) -> torch.Tensor:
-        ddp = DistributedDataParallel(manager, nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8)))
-        manager.begin()
-        ddp(batch(manager.rank)).sum().backward()
-        assert "module.1.running_mean" in ddp.state_dict()
-        buffer: torch.Tensor = ddp.module[1].running_mean
-        return buffer.clone()
-
-    with replicas(2) as on_all:
-        a, b = on_all(train)
-        assert not torch.equal(a, b)
-
-
 def test_a_model_can_be_saved_as_a_whole_and_its_mean_be_taken() -> None:
     """Who loads it may not have ftkit; a copy of the wrapper trains nothing."""
 
@@ -543,7 +529,7 @@ def test_a_wrapped_model_can_be_freed_and_copied() -> None:
 
 @pytest.mark.parametrize(
     "kwargs",
-    [{"process_group": object()}, {"broadcast_buffers": True}, {"mixed_precision": object()}],
+    [{"process_group": object()}, {"bucket_cap_mb_list": [1]}, {"mixed_precision": object()}],
     ids=" ".join,
 )
 def test_what_cannot_work_is_refused_by_name(kwargs: dict[str, Any]) -> None:
@@ -552,8 +538,3 @@ def test_what_cannot_work_is_refused_by_name(kwargs: dict[str, Any]) -> None:
         pytest.raises(ConfigError, match=next(iter(kwargs))),
     ):
         on_all(lambda manager: DistributedDataParallel(manager, model(), **kwargs))
-
-
-def test_sparse_gradients_are_refused() -> None:
-    with replicas(1) as on_all, pytest.raises(ConfigError, match="sparse"):
-        on_all(lambda m: DistributedDataParallel(m, nn.Embedding(4, 4, sparse=True)))

@@ -314,7 +314,7 @@ def test_parameters_that_were_replaced_are_noticed() -> None:
         module = nn.Linear(2, 2, device="meta")
         replicate(manager, module)
         module.to_empty(device="cpu")
-        with pytest.raises(ConfigError, match=r"weight is not the parameter that ftkit\.replicate has seen"):
+        with pytest.raises(ConfigError, match=r"weight was replaced after ftkit\.replicate"):
             module(torch.ones(1, 2))
 
     with replicas(1) as on_all:

@@ -1,0 +1,133 @@
+"""Find a model's buffers, detect which of them have changed, and restore them. Nothing here communicates."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterable, Mapping, Sequence, Set
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_statistics, versions
+from ftkit.runtime.digest import checksum
+
+_SMALL_BYTES = 4096
+"""The contents of CPU buffers up to this size are compared in every step, which takes under a microsecond."""
+
+
+class Slot(NamedTuple):
+    """A buffer and the module that owns it."""
+
+    module: nn.Module
+    key: str
+    tensor: torch.Tensor
+
+    @property
+    def is_statistic(self) -> bool:
+        """Whether it is a running statistic of BatchNorm, which a training forward pass does not read."""
+        return keeps_running_statistics(self.module)
+
+
+class Mark(NamedTuple):
+    """What a buffer looked like at one moment."""
+
+    tensor: torch.Tensor
+    shape: torch.Size
+    stamp: tuple[object, ...]
+    checksum: int
+
+    @classmethod
+    def of(cls, tensor: torch.Tensor) -> Mark:
+        """Record a buffer, which reads all of its memory."""
+        return cls(tensor, tensor.shape, _stamp(tensor), checksum([tensor]))
+
+    def matches(self, tensor: torch.Tensor) -> bool:
+        """Return True if the buffer seems unchanged, without reading large buffers."""
+        return tensor is self.tensor and _stamp(tensor) == self.stamp
+
+
+class BufferTable:
+    """The dense buffers of a model by name; modules may replace, add or delete them at any time."""
+
+    def __init__(self, modules: Iterable[tuple[str, nn.Module]], ignored: Set[str]) -> None:
+        self._owners = [(f"{name}." if name else "", module, buffers_of(module)) for name, module in modules]
+        self._tables = [table for _, _, table in self._owners]
+        self._ignored = ignored
+
+    def has_any(self) -> bool:
+        """Return True if any module has registered a buffer, even one that is None."""
+        return any(self._tables)
+
+    def slots(self) -> dict[str, Slot]:
+        """Return the buffers as they are now."""
+        return {
+            prefix + key: Slot(module, key, tensor)
+            for prefix, module, table in self._owners
+            if table
+            for key, tensor in table.items()
+            if tensor is not None and _is_dense(tensor) and prefix + key not in self._ignored
+        }
+
+
+class Backup:
+    """Copies of some buffers from before the first forward pass of a step."""
+
+    def __init__(self, slots: Mapping[str, Slot], *, unknown: Set[nn.Module] = frozenset()) -> None:
+        """Copy the buffers; the `unknown` modules may turn out to change theirs only once."""
+        self._copies = [(slot, slot.tensor.detach().clone()) for slot in slots.values()]
+        self._scalars = {
+            slot.module: _scalars(slot.module) for slot in slots.values() if not slot.is_statistic
+        }
+        self._unknown = unknown
+
+    def restore(self) -> None:
+        """Put the buffers back as they were.
+
+        A module may initialize or resize a buffer and record that in a Python attribute. Such a module is
+        left alone, because restoring only its buffers would make it inconsistent.
+        """
+        doubtful = set(self._unknown)
+        for (module, key, _), copy in self._copies:
+            now = buffers_of(module).get(key)
+            if now is None or now.shape != copy.shape:
+                doubtful.add(module)
+        skipped = {m for m in doubtful if m in self._scalars and _scalars(m) != self._scalars[m]}
+        for (module, key, tensor), copy in self._copies:
+            if module in skipped:
+                continue
+            buffers_of(module)[key] = tensor
+            if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
+                tensor.data = copy
+            elif not tensor.equal(copy):
+                overwrite([tensor], [copy])
+
+
+def overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
+    """Copy values into buffers without changing their version counters, which autograd may still check."""
+    into, sources = [], []
+    for buffer, value in zip(buffers, values, strict=True):
+        if buffer.is_contiguous() or 0 not in buffer.stride():
+            into.append(buffer.data)
+            sources.append(value)
+        else:  # the elements of an expanded tensor share memory
+            buffer.data = value.to(buffer, copy=True)
+    with torch.inference_mode():  # an evaluation may have replaced a buffer with an inference tensor
+        copy_all(into, sources)
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    if type(tensor) is not torch.Tensor and hasattr(tensor, "__tensor_flatten__"):
+        return False
+    return tensor.layout is torch.strided and not (tensor.is_quantized or tensor.is_meta)
+
+
+def _stamp(tensor: torch.Tensor) -> tuple[object, ...]:
+    version = 0 if tensor.is_inference() else versions([tensor])[0]
+    address, size = tensor.data_ptr(), tensor.nbytes
+    is_small = address and size <= _SMALL_BYTES and tensor.is_cpu and tensor.is_contiguous()
+    return version, address, size, ctypes.string_at(address, size) if is_small else None
+
+
+def _scalars(module: nn.Module) -> dict[str, object]:
+    return {k: v for k, v in vars(module).items() if isinstance(v, bool | int) and k != "training"}

@@ -1,0 +1,348 @@
+"""Keep a model's buffers equal to those of the first member, as DDP's `broadcast_buffers` does.
+
+DDP broadcasts all buffers before a forward pass. This module sends only the buffers that change, and it sends
+them before the vote of every step, so that an evaluation needs no collective. Buffers that a training forward
+pass may read are also sent before such a pass.
+
+All members must agree on which buffers change. They find out in a *review*, which compares checksums. A
+review takes place in the first steps, periodically, and whenever a member asks for one. Members exchange that
+request before each broadcast. While all buffers are constant, it is one extra element of the last gradient
+bucket. A joining replica receives the result of the last review with the rest of the state.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+import torch
+import xxhash
+from torch import nn
+
+from ftkit.algorithms.buffer_table import Backup, BufferTable, Mark, Slot, overwrite
+from ftkit.algorithms.torch_inside import copy_all
+from ftkit.groups.ballots import BallotBox
+from ftkit.manager import Manager, engine_of
+from ftkit.runtime.divergence import highest_of_many
+
+logger = logging.getLogger(__name__)
+
+FIRST_STEPS = 2
+"""The number of steps after wrapping that always end with a review."""
+
+REVIEW_EVERY = 100
+"""The steps between periodic reviews, which find hidden writes and drop buffers that no longer change."""
+
+_BACKUP_BYTES = 64 * 2**20
+"""The memory for backups in the first steps, when it is not yet known which buffers change."""
+
+_GUESSES = 2
+"""How many steps may fail after a review that this member began without knowing that the others would."""
+
+_ALIGN = 16
+
+
+class _Layout(NamedTuple):
+    """The agreed form of a buffer that changes."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    is_statistic: bool
+
+
+@dataclass(frozen=True)
+class _Knowledge:
+    """What is known about the buffers. A failed step restores the value from before it."""
+
+    is_active: bool
+    """Whether the model has buffers on any member."""
+    age: int = 0
+    """The number of steps since the model was wrapped."""
+    changing: Mapping[str, _Layout] = field(default_factory=dict)
+    marks: Mapping[str, Mark] | None = None
+    """This member's buffers at the last review; the other fields are equal on all members."""
+
+
+class Buffers:
+    """The broadcast and the rollback of one model's buffers."""
+
+    def __init__(self, manager: Manager, *, broadcasts: bool, has_bucket_flag: bool) -> None:
+        """`has_bucket_flag`: gradient buckets can carry a request for a review, as quantized ones cannot."""
+        self._manager, self._engine = manager, engine_of(manager)
+        self.broadcasts, self._has_bucket_flag = broadcasts, has_bucket_flag
+        self._table = BufferTable((), frozenset())
+        self._device = torch.device("cpu")
+        self._known = self._before = _Knowledge(is_active=False)
+        self._step = 0
+        """The step to which `_before`, `_backup` and `_is_requested` belong."""
+        self._backup: Backup | None = None
+        self._is_requested = self._has_guessed = False
+        self._failed_guesses = 0
+        self.is_due = True
+        """Whether the next training forward pass is preceded by a broadcast."""
+        self._message: _Message | None = None
+        self._mismatched: set[str] = set()
+
+    def follow(
+        self, modules: Iterable[tuple[str, nn.Module]], ignored: Set[str], device: torch.device
+    ) -> None:
+        """Handle the buffers of these named modules; `device` is where messages are built."""
+        self._table, self._device = BufferTable(modules, ignored), device
+        if not self._step and not self._known.age:
+            self._known = replace(self._known, is_active=self._table.has_any())
+
+    def set_broadcasts(self, enabled: bool) -> None:
+        """Turn the broadcast on or off; all members must do so in the same step."""
+        if enabled != self.broadcasts:
+            self.broadcasts = enabled
+            self._known = self._before = _Knowledge(self._table.has_any())
+
+    def set_due(self, due: bool) -> None:
+        """Decide whether the next training forward pass is preceded by a broadcast."""
+        self.is_due = due
+
+    def tensors(self) -> list[torch.Tensor]:
+        """Return the buffers."""
+        return [slot.tensor for slot in self._table.slots().values()]
+
+    # -- events of a step ----------------------------------------------------------------------------
+
+    def before_forward(self, *, accumulates: bool) -> None:
+        """Broadcast the buffers if that is due; a pass that `accumulates` makes the next one skip it."""
+        is_due, self.is_due = self.is_due, not accumulates
+        if not self._known.is_active:
+            return
+        self._enter_step()
+        if self._known.marks is None:
+            self._known = self._before = replace(self._known, marks=_marks(self._table.slots()))
+        if is_due and self._communicates():
+            if not all(layout.is_statistic for layout in self._known.changing.values()):
+                self._broadcast()
+            elif self._known.age < FIRST_STEPS and self._has_surprise() and self._guess():
+                self._review(forgets=False)
+        if self._backup is None:
+            self._backup = self._make_backup()
+
+    @property
+    def uses_bucket_flag(self) -> bool:
+        """Whether the last gradient bucket carries the request for a review."""
+        known = self._known
+        return known.is_active and not known.changing and self.broadcasts and self._has_bucket_flag
+
+    def wants_review(self) -> bool:
+        """Return True if a buffer that counts as constant has changed, or any buffer has a new shape."""
+        slots, changing, marks = self._table.slots(), self._known.changing, self._known.marks
+        if marks is None:  # no forward pass was seen since the model was wrapped or healed
+            self._known = replace(self._known, marks=_marks(slots))
+        elif not all(n in changing or (n in marks and marks[n].matches(s.tensor)) for n, s in slots.items()):
+            return True
+        return not all(name in slots and _layout(slots[name]) == layout for name, layout in changing.items())
+
+    def request_review(self) -> None:
+        """Record that some member has asked for a review through the gradient bucket."""
+        self._enter_step()
+        self._is_requested = True
+
+    def before_vote(self) -> None:
+        """Give all members the first member's buffers."""
+        self.is_due = True
+        if not (self._known.is_active or self._table.has_any()):
+            return
+        self._engine.need_step()
+        self._enter_step()
+        known = self._known
+        if self._manager.errored() is not None or (self.broadcasts and self._engine.cuts_differ()):
+            return
+        if not known.is_active and not self._guess():  # a module has registered its first buffer
+            return
+        is_periodic = known.age < FIRST_STEPS or known.age % REVIEW_EVERY == 0
+        if is_periodic or self._is_requested or (not self.broadcasts and self.wants_review()):
+            self._review(forgets=is_periodic)
+        elif self._communicates() and not self.uses_bucket_flag:
+            self._broadcast()
+        elif len(self._engine.step_members()) == 1 and self.wants_review():
+            self._review(forgets=False)
+        self._known = replace(self._known, age=known.age + 1)
+
+    def roll_back(self) -> None:
+        """Restore the buffers, and what is known about them, after a failed step."""
+        self.is_due, self._message = True, None  # an aborted collective may still write to the message
+        if self._step != self._engine.passes.step:
+            return
+        self._failed_guesses += self._has_guessed
+        self._known, self._has_guessed = self._before, False
+        backup, self._backup = self._backup, None
+        if backup is not None:
+            backup.restore()
+
+    # -- healing -------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """Return what all members have agreed on; None if buffers are local."""
+        if not self.broadcasts:
+            return None
+        changing = {name: tuple(layout) for name, layout in self._known.changing.items()}
+        return {"is_active": self._known.is_active, "age": self._known.age, "changing": changing}
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Adopt what a peer knows, after this replica has received the peer's buffers."""
+        known = replace(self._known, marks=None)
+        if state is not None and self.broadcasts:
+            changing = {name: _Layout(*layout) for name, layout in state["changing"].items()}
+            known = _Knowledge(state["is_active"], state["age"], changing)
+        self._known = self._before = known
+
+    # -- internals -----------------------------------------------------------------------------------
+
+    def _enter_step(self) -> None:
+        if self._step != self._engine.passes.step:
+            self._step, self._before, self._backup = self._engine.passes.step, self._known, None
+            self._is_requested = self._has_guessed = False
+
+    def _communicates(self) -> bool:
+        return self.broadcasts and len(self._engine.step_members()) > 1 and not self._engine.cuts_differ()
+
+    def _guess(self) -> bool:
+        """Return True if this member may begin a review, assuming that all others see the same change.
+
+        If they do not, the step fails and is repeated, and after `_GUESSES` failures the guessing stops.
+        """
+        self._has_guessed = self._failed_guesses < _GUESSES
+        return self._has_guessed
+
+    def _has_surprise(self) -> bool:
+        """Return True if a buffer that a forward pass may read has new values since the last review."""
+        marks = self._known.marks or {}
+        return any(
+            name in marks
+            and not slot.is_statistic
+            and marks[name].shape == slot.tensor.shape
+            and _has_changed(marks[name], Mark.of(slot.tensor))
+            for name, slot in self._table.slots().items()
+        )
+
+    def _make_backup(self) -> Backup:
+        slots, known = self._table.slots(), self._known
+        kept = {name: slots[name] for name in known.changing if name in slots}
+        if known.age >= FIRST_STEPS:
+            return Backup(kept)
+        room, unknown = _BACKUP_BYTES, set()
+        for name, slot in slots.items():
+            if name not in kept and slot.tensor.nbytes <= room:
+                kept[name], room = slot, room - slot.tensor.nbytes
+                unknown.add(slot.module)
+        return Backup(kept, unknown=unknown)
+
+    def _review(self, *, forgets: bool) -> None:
+        """Agree on the buffers that change, and broadcast them; `forgets` drops those that have stopped."""
+        slots, known = self._table.slots(), self._known
+        marks = _marks(slots)
+        before = marks if known.marks is None else known.marks
+        keeps = not forgets or known.marks is None
+        changed = {
+            name
+            for name, mark in marks.items()
+            if name not in before or _has_changed(before[name], mark) or (keeps and name in known.changing)
+        }
+        names: list[str] | None = [name for name in slots if name in changed]
+        if self._communicates():
+            question = partial(_agree, slots=slots, marks=marks, changed=changed)
+            names = self._engine.step.ask(question, binds=True)  # so the first member stays the same
+        if names is None:
+            return
+        if mismatched := changed.difference(names, self._mismatched):
+            self._mismatched |= mismatched
+            text = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
+            logger.warning(text, ", ".join(sorted(mismatched)))
+        changing = {name: _layout(slots[name]) for name in names}
+        self._known, self._is_requested = _Knowledge(True, known.age, changing, marks), False
+        if changing and self._communicates():
+            self._send()
+
+    def _broadcast(self) -> None:
+        """Send the changing buffers, or review them first if any member asks for that.
+
+        The exchange of requests also keeps members at different places of their scripts from entering
+        collectives of different sizes, which would crash gloo; the watchdog fails such a step instead.
+        """
+        own = [int(self.wants_review())]
+        found = self._engine.step.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
+        if found == [1]:
+            self._review(forgets=False)
+        elif found is not None and self._known.changing:
+            self._send()
+
+    def _send(self) -> None:
+        """Overwrite the changing buffers with those of the first member."""
+        slots, changing = self._table.slots(), self._known.changing
+        if self._message is None or self._message.layouts is not changing:
+            self._message = _Message(changing, self._device)
+        message, tensors = self._message, [slots[name].tensor for name in changing]
+        is_first = self._manager.participating_rank() == 0
+        if is_first:
+            with torch.no_grad():
+                copy_all(message.views, tensors)
+        else:
+            message.words.zero_()
+        if self._manager.allreduce(message.words, average=False).wait() and not is_first:
+            overwrite(tensors, message.views)
+
+
+class _Message:
+    """The memory for one broadcast. It is summed as integers, and all members but the first send zeros."""
+
+    def __init__(self, layouts: Mapping[str, _Layout], device: torch.device) -> None:
+        self.layouts = layouts
+        sizes = [layout.shape.numel() * layout.dtype.itemsize for layout in layouts.values()]
+        padded = [-(-size // _ALIGN) * _ALIGN for size in sizes]
+        memory = torch.zeros(max(sum(padded), _ALIGN), dtype=torch.uint8, device=device)
+        self.words = memory.view(torch.int32)
+        self.views = [
+            memory[start : start + size].view(layout.dtype).view(layout.shape)
+            for start, size, layout in zip(
+                accumulate(padded, initial=0), sizes, layouts.values(), strict=False
+            )
+        ]
+
+
+def _agree(
+    votes: BallotBox, *, slots: Mapping[str, Slot], marks: Mapping[str, Mark], changed: Set[str]
+) -> list[str]:
+    """Return the buffers that have the same layout on all members, and that have changed or differ."""
+    own = {_key(name, slot): name for name, slot in slots.items()}
+    is_first = votes.rank == 0
+    (count,) = votes.highest([len(own) * is_first])
+    keys = highest_of_many(votes.highest, list(own) if is_first else [0] * count)
+
+    def describe(name: str | None) -> Sequence[int]:
+        if name is None:
+            return 1, 0, 0, 0
+        return 0, int(name in changed), marks[name].checksum, -marks[name].checksum
+
+    found = highest_of_many(votes.highest, [number for key in keys for number in describe(own.get(key))])
+    rows = (found[start : start + 4] for start in range(0, len(found), 4))
+    return [
+        own[key]
+        for key, (is_missing, has_changed, highest, lowest) in zip(keys, rows, strict=True)
+        if not is_missing and (has_changed or highest != -lowest)
+    ]
+
+
+def _key(name: str, slot: Slot) -> int:
+    return xxhash.xxh3_64_intdigest(f"{name} {_layout(slot)}".encode()) >> 1
+
+
+def _layout(slot: Slot) -> _Layout:
+    return _Layout(slot.tensor.shape, slot.tensor.dtype, slot.is_statistic)
+
+
+def _marks(slots: Mapping[str, Slot]) -> dict[str, Mark]:
+    return {name: Mark.of(slot.tensor) for name, slot in slots.items()}
+
+
+def _has_changed(before: Mark, now: Mark) -> bool:
+    return before.tensor is not now.tensor or before[1:] != now[1:]

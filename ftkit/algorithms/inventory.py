@@ -1,0 +1,133 @@
+"""List a model's parameters and modules in the order that all replicas use, and refuse unsupported ones."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+
+from ftkit.algorithms.sparse import sparse_parameters
+from ftkit.algorithms.torch_inside import (
+    ShardGroup,
+    ignored_names,
+    is_compiled,
+    member_tables,
+    refuse_fsdp1,
+    shard_groups,
+    steps_in_backward,
+)
+from ftkit.errors import ConfigError
+from ftkit.runtime.state import reshard
+
+
+class Inventory:
+    """The structure of a model, or of one rank's pipeline stages, at one moment."""
+
+    def __init__(self, roots: Sequence[nn.Module]) -> None:
+        self._roots = roots
+        self.names: dict[torch.Tensor, str] = {}
+        """The names of all parameters, in the order of the buckets."""
+        self.registered: list[torch.Tensor] = []
+        """The parameters in the order of their registration, which does not depend on sharding."""
+        self.groups: dict[torch.Tensor, list[ShardGroup]] = {}
+        """FSDP2's parameter groups in the root module of each parameter."""
+        self.modules: dict[str, nn.Module] = {}
+        self.ignored: set[str] = set()
+        """The names in `_ddp_params_and_buffers_to_ignore`."""
+        for index, root in enumerate(roots):
+            refuse_fsdp1(root)
+            _refuse_lazy(root)
+            reshard(root)  # after an evaluation, `parameters()` returns the gathered weights
+            groups, prefix = shard_groups(root), f"{index}." if len(roots) > 1 else ""
+            self.registered += root.parameters()
+            self.modules |= {(prefix + name).removesuffix("."): m for name, m in root.named_modules()}
+            self.ignored |= {prefix + name for name in ignored_names(root)}
+            for name, parameter in in_order(root, groups):
+                self.names[parameter], self.groups[parameter] = prefix + name, groups
+        self.averaged = {p: name for p, name in self.names.items() if name not in self.ignored}
+        """The parameters that are not ignored."""
+        sparse = {parameter for root in roots for parameter in sparse_parameters(root)}
+        self.sparse = dict.fromkeys(parameter for parameter in self.averaged if parameter in sparse)
+        """The parameters whose gradients are expected to be sparse, as an ordered set."""
+        self.is_sharded = any(self.groups.values())
+        self.num_shards = max((g.ranks for groups in self.groups.values() for g in groups), default=1)
+        self._is_on_meta = any(parameter.is_meta for parameter in self.names)
+        self._tables = [table for root in roots for table in member_tables(root)]
+        self._members = self._current_members()
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the first parameter."""
+        return next(iter(self.names)).device
+
+    def is_outdated(self) -> bool:
+        """Return True if parameters or submodules were added, removed, replaced, reordered or resized."""
+        if self.is_sharded or self._current_members() == self._members:
+            return False
+        # `torch.func.functional_call` puts plain tensors in the place of parameters for one call.
+        return all(isinstance(p, nn.Parameter) for root in self._roots for p in root.parameters())
+
+    def _current_members(self) -> list[object]:
+        members: list[object] = [id(member) for table in self._tables if table for member in table.values()]
+        return members + [parameter.shape for parameter in self.names]
+
+    def ignored_tensors(self) -> list[torch.Tensor]:
+        """Return the parameters and buffers that are listed in `_ddp_params_and_buffers_to_ignore`."""
+        return [
+            tensor
+            for root in self._roots
+            for name, tensor in (*root.named_parameters(), *root.named_buffers())
+            if name in ignored_names(root)
+        ]
+
+    def check(self, ranks: int) -> None:
+        """Raise `ConfigError` if the model cannot be averaged by replica groups with this many ranks."""
+        if not any(parameter.requires_grad for parameter in self.names):
+            raise ConfigError("no parameter requires a gradient, so there is nothing to average")
+        if is_compiled():
+            raise ConfigError("compiled autograd does not call gradient hooks; turn it off")
+        for parameter, name in self.averaged.items():
+            if steps_in_backward(parameter):
+                raise ConfigError(
+                    f"{name} is updated by _apply_optimizer_in_backward, but an update must wait for the "
+                    "step's vote; use ftkit.Optimizer"
+                )
+            if isinstance(parameter, DTensor) and int(parameter.device_mesh.mesh.max()) >= ranks:
+                raise ConfigError(
+                    f"{name} is spread over the ranks {parameter.device_mesh.mesh.flatten().tolist()}, but "
+                    f"this replica group has {ranks}: a mesh stays within its group, and ftkit averages over "
+                    "the groups"
+                )
+
+    def refuse_replaced(self) -> None:
+        """Raise `ConfigError` if a sharded or meta-device model has parameters that were not listed."""
+        for root in self._roots if self.is_sharded or self._is_on_meta or len(self._roots) > 1 else ():
+            reshard(root)
+            new = [name for name, p in root.named_parameters() if p.requires_grad and p not in self.names]
+            if new:
+                raise ConfigError(
+                    f"parameter {new[0]} was replaced after ftkit.replicate(), for example by to_empty(); "
+                    "call ftkit.replicate() after the parameters are materialized"
+                )
+
+
+def _refuse_lazy(module: nn.Module) -> None:
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        if nn.parameter.is_lazy(tensor):
+            raise ConfigError(
+                f"{name} of a lazy module is not initialized: run one forward pass before you wrap the "
+                "model, as torch's DDP requires"
+            )
+
+
+def in_order(module: nn.Module, groups: list[ShardGroup]) -> list[tuple[str, torch.Tensor]]:
+    """Return the named parameters, starting with those whose gradients are computed last (H4)."""
+    places: dict[torch.Tensor, int] = {}
+    for place, part in enumerate(module.modules()):
+        for parameter in part.parameters(recurse=False):
+            places.setdefault(parameter, place)
+    for group in groups:
+        places |= dict.fromkeys(group.parameters, group.place)
+    return sorted(module.named_parameters(), key=lambda item: places[item[1]])

@@ -1,0 +1,173 @@
+"""Make `torch.nn.SyncBatchNorm` normalize with the statistics of all replicas' batches, on any device.
+
+Each layer sums its moments over the replicas in the forward pass, and their gradients in the backward pass.
+Like `all_gather`, it therefore waits for other replica groups inside a pass (H1), and a step in which a
+replica dies is repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from ftkit.algorithms.torch_inside import check_batch_norm_input, outside_compiler
+from ftkit.manager import Manager, engine_of
+
+
+class SyncBatchNorms:
+    """The replacements for the `forward` methods of one model's SyncBatchNorm layers."""
+
+    def __init__(self, manager: Manager) -> None:
+        self._manager, self._engine = manager, engine_of(manager)
+        self._layers: list[nn.SyncBatchNorm] = []
+        self._surplus_in = 0
+        """The step in which this replica has found that it has more micro-batches than another one."""
+
+    def install(self, module: nn.Module) -> None:
+        """Take over all layers that do not have a process group of their own."""
+        for layer in module.modules():
+            if isinstance(layer, nn.SyncBatchNorm) and layer.process_group in (None, dist.group.WORLD):
+                layer.__dict__["forward"] = _Forward(layer, self._forward)
+                if layer not in self._layers:
+                    self._layers.append(layer)
+
+    def remove(self) -> None:
+        """Give the layers their own `forward` back."""
+        for layer in self._layers:
+            forward = layer.__dict__.get("forward")
+            if isinstance(forward, _Forward) and forward.normalize == self._forward:
+                del layer.__dict__["forward"]
+        self._layers.clear()
+
+    def _forward(self, layer: nn.SyncBatchNorm, x: torch.Tensor) -> torch.Tensor:
+        check_batch_norm_input(layer, x)
+        engine, channels = self._engine, x.shape[1]
+        if torch.is_grad_enabled():
+            engine.need_step()
+        shape = (1, channels, *[1] * (x.dim() - 2))
+        wide = x.to(torch.promote_types(x.dtype, torch.float32))
+        own = _moments(wide)
+        is_filler = engine.step.started and (engine.passes.stands_in or not engine.share())
+        total = self._sum(own * 0 if is_filler else own)
+        if total is None or not total[-1]:
+            total = own
+        count = total[-1].detach().clamp(min=1)
+        mean = total[:channels] / count
+        variance = (total[channels:-1] / count - mean.square()).clamp(min=0)
+        if layer.track_running_stats:
+            _track(layer, mean, variance * count / (count - 1).clamp(min=1))
+        scale = (variance + layer.eps).rsqrt().to(wide.dtype)
+        if layer.weight is not None:
+            scale = scale * layer.weight
+        y = (wide - mean.to(wide.dtype).view(shape)) * scale.view(shape)
+        return (y if layer.bias is None else y + layer.bias.view(shape)).to(x.dtype)
+
+    def _sum(self, moments: torch.Tensor) -> torch.Tensor | None:
+        """Sum the moments over all ranks of all replicas; return None if the step has failed."""
+        engine = self._engine
+        if self._manager.settings.group_world_size > 1 and dist.is_initialized():
+            moments = _sum_with(moments, _sum_in_group)
+        if not engine.step.started:  # a pass without gradients between two steps, such as `update_bn`
+            own = moments.tolist()
+            found = engine.step.ask(lambda votes: votes.totals(own)) if engine.quorum_id else None
+            return moments if found is None else moments.new_tensor(found)
+        if len(engine.step_members()) == 1:
+            return moments
+        more_follow = engine.passes.more_follow
+        while not (more_follow and self._surplus_in == engine.passes.step):
+            # Replicas may have different numbers of micro-batches. Their last ones are always paired, and
+            # surplus ones are normalized locally.
+            total = torch.cat([moments.detach(), moments.new_tensor([more_follow, not more_follow])])
+            if not self._manager.allreduce(total, average=False).wait():
+                return None
+            if not total[-2:].all():
+                return _attach(moments, total[:-2], self._sum_gradients)
+            if more_follow:
+                self._surplus_in = engine.passes.step
+        return moments
+
+    def _sum_gradients(self, grad: torch.Tensor) -> torch.Tensor:
+        """Sum gradients with the replicas' weights, and divide by the weight that averaging applies again."""
+        share = self._engine.share()
+        total = grad * share
+        return total / share if self._manager.allreduce(total, average=False).wait() and share else grad
+
+
+class _Forward:
+    """A layer's `forward`. A copied or pickled layer gets torch's own method in its place."""
+
+    def __init__(
+        self, layer: nn.SyncBatchNorm, normalize: Callable[[nn.SyncBatchNorm, torch.Tensor], torch.Tensor]
+    ) -> None:
+        self._layer, self.normalize = layer, normalize
+        self._train = outside_compiler(normalize)
+
+    def __call__(self, input: torch.Tensor) -> torch.Tensor:
+        layer = self._layer
+        return self._train(layer, input) if layer.training else nn.SyncBatchNorm.forward(layer, input)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return partial, (nn.SyncBatchNorm.forward, self._layer)
+
+
+class _Summed(torch.autograd.Function):
+    """Returns a sum over ranks that was computed beforehand, and sums its gradient in the backward pass."""
+
+    @staticmethod
+    def forward(ctx: Any, own: torch.Tensor, total: torch.Tensor, add: _Add) -> torch.Tensor:
+        ctx.add = add
+        return total.clone()
+
+    @staticmethod
+    def backward(ctx: Any, grad: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+        return _sum_with(grad, ctx.add), None, None
+
+
+_Add = Callable[[torch.Tensor], torch.Tensor]
+
+
+def _attach(own: torch.Tensor, total: torch.Tensor, add: _Add) -> torch.Tensor:
+    summed: Any = _Summed
+    attached: torch.Tensor = summed.apply(own, total, add)
+    return attached
+
+
+def _sum_with(own: torch.Tensor, add: _Add) -> torch.Tensor:
+    return _attach(own, add(own.detach()), add)
+
+
+def _sum_in_group(own: torch.Tensor) -> torch.Tensor:
+    total = own.clone(memory_format=torch.contiguous_format)
+    dist.all_reduce(total)
+    return total
+
+
+def _moments(x: torch.Tensor) -> torch.Tensor:
+    """Return each channel's sum and sum of squares, followed by the count, in float64.
+
+    The values are centered first, so that a large mean does not cancel the variance in float32.
+    """
+    dims, count = [0, *range(2, x.dim())], x.numel() // x.shape[1]
+    center = x.detach().sum(dims, keepdim=True) / max(count, 1)
+    centered, shift = x - center, center.flatten().double()
+    first, second = centered.sum(dims).double(), centered.square().sum(dims).double()
+    squares = second + 2 * shift * first + count * shift.square()
+    return torch.cat([first + count * shift, squares, shift.new_tensor([count])])
+
+
+@torch.no_grad()
+def _track(layer: nn.SyncBatchNorm, mean: torch.Tensor, variance: torch.Tensor) -> None:
+    """Update the running statistics; without a momentum they are a cumulative average."""
+    factor = layer.momentum or 0.0
+    if layer.num_batches_tracked is not None:
+        layer.num_batches_tracked.add_(1)
+        if layer.momentum is None:
+            factor = 1 / int(layer.num_batches_tracked)
+    for running, new in ((layer.running_mean, mean), (layer.running_var, variance)):
+        if running is not None:
+            running.lerp_(new.to(running.dtype), factor)
