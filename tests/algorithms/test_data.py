@@ -274,7 +274,7 @@ def test_a_worker_does_not_outlive_its_killed_trainer() -> None:
         assert worker != trainer.pid
         trainer.send_signal(signal.SIGKILL)
         trainer.wait()
-        deadline = time.monotonic() + 3
+        deadline = time.monotonic() + 60  # a worker that is not killed sleeps for 600 s
         # End of file: no process holds the pipe any more, including the worker.
         os.set_blocking(trainer.stdout.fileno(), False)
         while time.monotonic() < deadline:
