@@ -10,6 +10,7 @@ As in Lightning itself, the strategy for Fabric is called like that for the `Tra
 from __future__ import annotations
 
 import importlib
+import logging
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -24,11 +25,13 @@ from ftkit.algorithms.clip import clip_grad_norm_
 from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.algorithms.optimizer_state import load_optimizer_state
-from ftkit.frameworks.numbers import reduce, tell
-from ftkit.frameworks.prepared import Prepared, place_of, place_to_save
+from ftkit.frameworks.numbers import gather, reduce, tell
+from ftkit.frameworks.prepared import Prepared, place_of, place_to_save, planned_place
 from ftkit.lightning import first_of
-from ftkit.lightning.place import tell_rank, warn_of_idle
+from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
+from ftkit.lightning.objects import broadcast
+from ftkit.lightning.options import Options, check_processes, refuse_group
+from ftkit.lightning.place import tell_rank
 from ftkit.lightning.ranks import (
     RanksOfGroup,
     is_sharded,
@@ -38,8 +41,11 @@ from ftkit.lightning.ranks import (
     whole_optimizer,
 )
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.optimizer_state import load_optimizer_state
 
 __all__ = ["FtkitStrategy"]
+
+logger = logging.getLogger(__name__)
 
 _PACKAGES = ("lightning.fabric", "lightning_fabric")
 
@@ -89,12 +95,21 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     """Those processes."""
 
     def __init__(
-        self, *, accelerator: Any = None, checkpoint_io: Any = None, precision: Any = None, **settings: Any
+        self,
+        *,
+        accelerator: Any = None,
+        parallel_devices: list[torch.device] | None = None,
+        checkpoint_io: Any = None,
+        precision: Any = None,
+        **settings: Any,
     ) -> None:
-        self._settings = settings
+        self._options = Options(settings)
         super().__init__(accelerator=accelerator, checkpoint_io=checkpoint_io, precision=precision)
-        self.parallel_devices: list[torch.device] | None = None
-        """Set by Fabric; one process is one replica, on the first of them."""
+        # Fabric fills in these two attributes from `devices` and `num_nodes`.
+        self.parallel_devices = parallel_devices
+        self._num_nodes = 1
+        self._device_index = 0
+        self._unreadable = UnreadableCheckpoint()
         self.global_rank = self.local_rank = 0
         self.world_size = 1
         self._backward_sync_control = self
@@ -102,14 +117,26 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     @cached_property
     def _prepared(self) -> Prepared:
         """Made when Fabric launches."""
-        prepared = Prepared(shards=self._shards, **self._settings)
+        prepared = Prepared(shards=self._shards, **self._options.manager)
         engine_of(prepared.manager).on_quorum(self._take_place)
+        engine_of(prepared.manager).on_quorum(self._check_recovery)
         return prepared
 
     @property
     def manager(self) -> Manager:
         """The manager of this replica."""
         return self._prepared.manager
+
+    @property
+    def num_nodes(self) -> int:
+        """The value that was passed to Fabric."""
+        return self._num_nodes
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, int]:
+        """The arguments with which Fabric builds a DistributedSampler, for a job of the expected size."""
+        rank, size = planned_place(self.manager)
+        return {"num_replicas": size, "rank": rank}
 
     def epochs(self, number: int) -> Iterator[int]:
         """Count passes over the data as the job does: who joins in the third one begins with that."""
@@ -120,9 +147,13 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     def setup_environment(self) -> None:
         """Make the manager; the job is joined with the first batch."""
+        num_devices = len(self.parallel_devices or ()) or 1
+        check_processes(self.manager, num_devices, self.num_nodes)
+        if num_devices > 1:
+            self._device_index = planned_place(self.manager)[0] % num_devices
+        self._options.choose_backend(self.manager, self.root_device)
+        make_atomic(self.checkpoint_io)
         super().setup_environment()
-        if not self._shards:
-            warn_of_idle(self.parallel_devices)
         self._take_place()
 
     def _take_place(self) -> None:
@@ -133,7 +164,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     @property
     def root_device(self) -> torch.device:
         """The device of this replica."""
-        return self.parallel_devices[0] if self.parallel_devices else torch.device("cpu")
+        return self.parallel_devices[self._device_index] if self.parallel_devices else torch.device("cpu")
 
     @property
     def is_global_zero(self) -> bool:
@@ -179,7 +210,9 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         scaler = getattr(self.precision, "scaler", None)
         if scaler is not None and not self._has_scaler:
             self.precision.scaler, self._has_scaler = self._prepared.scaler(scaler), True
-        self._prepared.model(module)
+        replica = self._prepared.model(module, **self._options.ddp)
+        if replica is not None:
+            self._options.register_hook(replica)
         return module
 
     _has_scaler = False
@@ -207,50 +240,87 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a few numbers over the replicas."""
+        refuse_group(group)
         if not isinstance(tensor, torch.Tensor):
             return tensor
-        reduced = reduce(self.manager, tensor, reduce_op)
+        reduced = reduce(self.manager, tensor, reduce_op or "sum")
         self._take_place()  # others may have been lost
         return reduced
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """Return the tensors of all replicas in training; in `eval()` all have the same data."""
-        if not self._prepared.is_training():
-            return tensor
+        """Stack the tensors of all replicas. In an evaluation, one entry covers all samples."""
+        refuse_group(group)
         own = (tensor if sync_grads else tensor.detach())[None]
-        return all_gather(self.manager, own, mesh=self._mesh).rows
+        if not self._prepared.is_training():
+            return own
+        if engine_of(self.manager).step.started or sync_grads or self._shards:
+            return all_gather(self.manager, own, mesh=self._mesh).rows
+        if not self.manager.quorum_id:
+            self.manager.join()
+        return torch.stack(gather(self.manager, tensor))
+
+    @property
+    def _is_in_job(self) -> bool:
+        return bool(self.manager.quorum_id) and not engine_of(self.manager).closed
 
     def barrier(self, name: str | None = None) -> None:
-        """Replicas meet in each step, and wait for each other nowhere else."""
+        """Wait for the other replicas, unless the job has not been joined yet or a step is running."""
+        engine = engine_of(self.manager)
+        if self._is_in_job and not engine.step.started:
+            self.manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
+            self._take_place()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return a number that one process has, such as a decision; all else is each replica's own."""
-        told = self._tell(obj, src)
-        return obj if told is None else told
-
-    def _tell(self, obj: Any, src: int) -> Any:
-        """Return the number that one process has, on all of them; None if it has none."""
-        told = tell(self.manager, obj, src) if self.manager.quorum_id else None
+        """Return the value of the replica with rank `src`; before the job is joined, return `obj`."""
+        if not self._is_in_job:
+            logger.warning(
+                "fabric.broadcast() has no peers outside the training loop and returns its argument"
+            )
+            return obj
+        value = broadcast(self.manager, obj, src)
         self._take_place()
-        return told
+        return value
 
     # -- checkpoints -------------------------------------------------------------------------------------
 
-    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        """Write a checkpoint, on one replica, with the place in the job and in the data."""
+    def save_checkpoint(
+        self,
+        path: Any,
+        state: dict[str, Any],
+        storage_options: Any = None,
+        filter: dict[str, Callable[[str, Any], bool]] | None = None,
+    ) -> None:
+        """Write a checkpoint on one replica, including the position in the job and in the data."""
         self.global_rank = place_to_save(self.manager)
-        super().save_checkpoint(path, {**state, "ftkit": self._prepared.state_dict()}, *args, **kwargs)
+        state = self._convert_stateful_objects_in_state(state, filter=filter or {})
+        state["ftkit"] = self._prepared.state_dict()
+        super().save_checkpoint(path, state, storage_options)
+        if not is_confirmed(self.manager, wrote=self.is_global_zero):
+            self.global_rank = self.manager.settings.group_rank  # the writer may have died during the save
+            super().save_checkpoint(path, state, storage_options)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Read a checkpoint; with an optimizer, go on in the job and the data where it was written."""
-        found: dict[str, Any] = super().load_checkpoint(path, state, *args, **kwargs)
-        place = found.pop("ftkit", None)
-        resumes = isinstance(state, dict) and any(
-            isinstance(o, torch.optim.Optimizer) for o in state.values()
+        """Load a checkpoint. If `state` holds an optimizer and no step was made, resume the job from it."""
+        optimizers = (
+            [o for o in state.values() if isinstance(o, torch.optim.Optimizer)]
+            if isinstance(state, dict)
+            else []
         )
-        if place is not None and resumes and not self.manager.quorum_id:
+        resumes = bool(optimizers) and not self.manager.quorum_id
+        try:
+            found: dict[str, Any] = super().load_checkpoint(path, state, *args, **kwargs)
+        except Exception as error:  # a damaged file raises errors of many types
+            if not resumes or isinstance(error, FileNotFoundError):  # scripts catch this on their first run
+                raise
+            self._unreadable.defer(self.manager, path, error)
+            return {}
+        place = found.pop("ftkit", None)
+        if place is not None and resumes:
             self._prepared.load_state_dict(place)
         return found
+
+    def _check_recovery(self, step: int) -> None:
+        self._unreadable.settle(recovered=step > 0)
 
     def teardown(self) -> None:
         """Leave the job."""
@@ -308,8 +378,14 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return a number that one process has; of all else, what the first of this group has."""
-        told = self._tell(obj, src)
+        told = tell(self.manager, obj, src) if self._is_in_job else None
+        self._take_place()
         return tell_first(obj) if told is None else told
+
+    def barrier(self, name: str | None = None) -> None:
+        """Wait for the other processes of this group, and then for the other groups."""
+        RanksOfGroup.barrier(self, name)
+        _ReplicaStrategy.barrier(self, name)
 
     # -- checkpoints are whole, as those of one process ----------------------------------------------------
 

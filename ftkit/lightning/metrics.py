@@ -23,7 +23,7 @@ class SharedMetrics:
         gather: Callable[..., list[torch.Tensor]],
     ) -> None:
         """`available` says whether replicas can be reached now, and `gather` brings their tensors."""
-        found: list[Any] = [m for m in model.modules() if hasattr(m, "distributed_available_fn")]
+        found = metrics_of(model)
         self._before = [(m, m.distributed_available_fn, m.dist_sync_fn) for m in found]
         self._ours = [(m, available, gather) for m in found]
         self._set(self._ours)
@@ -44,3 +44,46 @@ class SharedMetrics:
             yield
         finally:
             self._set(self._ours)
+
+
+class MetricsBefore:
+    """The running totals of torchmetrics and of `self.log` at the start of a step.
+
+    Restoring them keeps the batches of a failed step from being counted twice.
+    """
+
+    def __init__(self, metrics: list[Any], results: Any) -> None:
+        self._results = results
+        # Lightning replaces its totals in each update, whereas torchmetrics changes them in place.
+        self._logged = {key: _totals(logged, copies=False) for key, logged in results.items()}
+        self._metrics = [(metric, _totals(metric, copies=True), metric._update_count) for metric in metrics]
+
+    def restore(self) -> None:
+        """Take back all updates since this object was created."""
+        for key, logged in self._results.items():
+            if key in self._logged:
+                _set_totals(logged, self._logged[key])
+            elif logged.is_tensor:
+                logged.reset()
+        for metric, totals, count in self._metrics:
+            _set_totals(metric, totals)
+            metric._update_count, metric._computed = count, None
+
+
+def metrics_of(model: torch.nn.Module) -> list[Any]:
+    """Return the torchmetrics metrics among a model's submodules."""
+    return [module for module in model.modules() if hasattr(module, "distributed_available_fn")]
+
+
+def _totals(metric: Any, *, copies: bool) -> dict[str, Any]:
+    """Return a metric's states; a list state, which only grows, is represented by its length."""
+    states = {name: getattr(metric, name) for name in metric._defaults}
+    return {name: len(s) if isinstance(s, list) else s.clone() if copies else s for name, s in states.items()}
+
+
+def _set_totals(metric: Any, totals: dict[str, Any]) -> None:
+    for name, total in totals.items():
+        if isinstance(total, int):
+            del getattr(metric, name)[total:]
+        else:
+            setattr(metric, name, total.clone())

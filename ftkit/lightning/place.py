@@ -1,19 +1,14 @@
-"""Tell Lightning which process this is, and its user which device it trains on."""
+"""Decide which replica does the work that Lightning leaves to rank zero."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterable
+import fcntl
+import os
+import tempfile
+import zlib
+from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any
-
-import torch
-
-from ftkit.errors import ConfigError
-
-logger = logging.getLogger(__name__)
-
-_FINDERS = ("BatchSizeFinder", "LearningRateFinder")
-"""Callbacks, which Lightning's `Tuner` gives to the Trainer as well."""
 
 
 def tell_rank(rank: int) -> None:
@@ -35,23 +30,21 @@ def begin_versions(loggers: Iterable[Any]) -> None:
             known["_version"] = None
 
 
-def refuse_finders(callbacks: Iterable[Any]) -> None:
-    """Refuse callbacks that try out settings on a Trainer of their own."""
-    if any(type(callback).__name__ in _FINDERS for callback in callbacks):
-        raise ConfigError(
-            "replicas cannot search for a learning rate or a batch size together: let a Trainer without "
-            "FtkitStrategy do it"
-        )
+def one_at_a_time(trainer: Any, job: str, prepare_data: Callable[[], None]) -> None:
+    """Run the `prepare_data` hooks while no other replica of the job on this host runs them.
 
-
-def warn_of_idle(devices: list[torch.device] | None) -> None:
-    """Say that of several devices, which would be as many processes with DDP, one is used."""
-    if devices and len(devices) > 1:
-        logger.warning(
-            "this replica trains on %s alone, not on %d devices: start one for each by `ftkit launch "
-            "--groups %d%s`, and give devices=1",
-            devices[0],
-            len(devices),
-            len(devices),
-            " --devices-per-group 1" if devices[0].type == "cuda" else "",
-        )
+    DDP runs them on one process and lets the others wait. A replica cannot rely on another one having done
+    so, since it may start alone at any time.
+    """
+    owners = (trainer.lightning_module, trainer.datamodule)
+    hooks = [type(owner).prepare_data for owner in owners if hasattr(type(owner), "prepare_data")]
+    if all(hook.__qualname__ == "DataHooks.prepare_data" for hook in hooks):
+        prepare_data()
+        return
+    path = Path(tempfile.gettempdir(), f"ftkit-prepare-{os.getuid()}-{zlib.crc32(job.encode()):08x}.lock")
+    descriptor = os.open(path, os.O_CREAT | os.O_RDWR | os.O_NOFOLLOW, 0o600)
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX)  # unlike flock, a child process does not inherit this lock
+        prepare_data()
+    finally:
+        os.close(descriptor)

@@ -1,22 +1,23 @@
-"""Say how far Lightning's loops are, in a way that a replica can take over which joins at the next batch.
+"""Read and move the counters of Lightning's fit loop.
 
-Lightning counts a batch when it begins and again when it ends. A replica that joins has begun none, while the
-others may be at a step that is repeated. So what is handed over is the place before the step.
+Replicas exchange their state between steps only. When a step is repeated, its batches are first taken off
+the counters, so a replica that joins at that moment receives the position before the step.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 from typing import Any
 
 import torch
 
 
-def save_progress(trainer: Any, begun: int) -> dict[str, Any]:
-    """Return the state of the loops before the running step, of which `begun` batches have begun."""
+def save_progress(trainer: Any) -> dict[str, Any]:
+    """Return the state of the fit loop."""
     state: dict[str, Any] = trainer.fit_loop.state_dict()
-    state["state_dict"] = {}  # of the data loader, which is healed by itself
-    return _moved(state, -begun)
+    state["state_dict"] = {}  # this holds the state of the loaders, which are healed separately
+    return state
 
 
 def end_epoch(state: dict[str, Any]) -> None:
@@ -30,10 +31,10 @@ def end_epoch(state: dict[str, Any]) -> None:
             counts["ready"] = counts["started"] = counts["started"] + 1
 
 
-def load_progress(trainer: Any, state: dict[str, Any], begun: int) -> None:
-    """Take over the place of the others, with `begun` batches of the step begun here."""
+def load_progress(trainer: Any, state: dict[str, Any]) -> None:
+    """Set the fit loop to the position of a peer."""
     loop = trainer.fit_loop
-    loop.load_state_dict(_moved(copy.deepcopy(state), begun))
+    loop.load_state_dict(copy.deepcopy(state))
     epoch_loop = loop.epoch_loop
     parts = (
         epoch_loop,
@@ -42,7 +43,7 @@ def load_progress(trainer: Any, state: dict[str, Any], begun: int) -> None:
         epoch_loop.manual_optimization,
     )
     for part in (loop, *parts):
-        part.on_iteration_done()  # else they would take this for a restart, and skip what they think was done
+        part.on_iteration_done()  # otherwise the loops would treat this as a restart and skip some work
 
 
 def pack_scores(state: Any) -> Any:
@@ -66,41 +67,48 @@ def unpack_scores(state: Any) -> Any:
     return [unpack_scores(value) for value in state] if type(state) is list else state
 
 
-def _moved(state: dict[str, Any], begun: int) -> dict[str, Any]:
-    """Count some batches more (or fewer) as begun, all but the last of them as ended."""
-    if begun:
-        ended = begun - 1 if begun > 0 else begun + 1
-        batches = state["epoch_loop.batch_progress"]
-        steps = state["epoch_loop.automatic_optimization.optim_progress"]["optimizer"]["step"]
-        for counts in (batches["total"], batches["current"]):
-            counts["ready"] += begun
-            counts["started"] += begun
-            counts["processed"] += ended
-            counts["completed"] += ended
-        for counts in (steps["total"], steps["current"]):
-            counts["ready"] += 1 if begun > 0 else -1
-    return state
+def count_batches(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
+    """Add to the numbers of batches that have begun and ended; negative numbers take batches back."""
+    progress = trainer.fit_loop.epoch_loop.batch_progress
+    for counts in (progress.total, progress.current):
+        counts.ready += begun
+        counts.started += begun
+        counts.processed += ended
+        counts.completed += ended
+    progress.is_last_batch = begun >= 0 and trainer.fit_loop._data_fetcher.done
 
 
-def set_num_batches(trainer: Any, remaining: int, whole: int, *, begun: bool) -> None:
-    """Tell Lightning how many batches this pass over the data has: that depends on who is there.
+def count_updates(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
+    """Add to the numbers of optimizer steps that have begun and ended."""
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        progress = loop.automatic_optimization.optim_progress.optimizer.step
+    else:
+        progress = loop.manual_optimization.optim_step_progress
+    for counts in (progress.total, progress.current):
+        counts.ready += begun
+        counts.completed += ended
 
-    `remaining` follow the one just drawn, which Lightning has `begun` already if its step is repeated. With
-    `limit_train_batches` an epoch is that much of a `whole` pass, and the next goes on where it has ended.
+
+def set_num_batches(trainer: Any, remaining: int | None, planned: float) -> None:
+    """Tell Lightning the length of this epoch, which depends on the number of replicas.
+
+    `remaining` batches follow the one that was just drawn; None means that the number is unknown. An epoch
+    has `planned` batches with the expected number of replicas, and infinitely many if the data is a stream.
     """
-    loop = trainer.fit_loop
-    progress, fetcher = loop.epoch_loop.batch_progress, loop._data_fetcher
-    number = progress.current.ready + (not begun)
-    total, limit = number + remaining, trainer.limit_train_batches
+    loop, limit = trainer.fit_loop, trainer.limit_train_batches
+    fetcher = loop._data_fetcher
+    number = loop.epoch_loop.batch_progress.current.ready + 1
+    total = math.inf if remaining is None else number + remaining
     if isinstance(limit, int):
-        total = min(whole, limit)
+        total = min(total, max(number, limit))
     elif limit < 1.0:
-        total = max(1, int(whole * limit))
+        total = min(total, max(number, int(planned * limit)))
+    fetcher.length, fetcher.done = None if total == math.inf else total, number >= total
+    fetcher.fetched = number - 1  # Lightning is about to count this batch
+    if planned == math.inf:
+        return
     loop.max_batches = total
-    fetcher.length, fetcher.done = total, number >= total
-    fetcher.fetched = number - (not begun)  # Lightning is about to count it
-    if begun:
-        progress.is_last_batch = fetcher.done
     interval = trainer.val_check_interval
-    if isinstance(interval, float) and trainer.val_check_batch not in (None, float("inf")):
+    if isinstance(interval, float) and trainer.val_check_batch not in (None, math.inf):
         trainer.val_check_batch = max(1, int(total * interval))

@@ -12,7 +12,6 @@ from typing import Any
 from torch import nn
 
 from ftkit.algorithms.hsdp import shard
-from ftkit.algorithms.optimizer_state import load_optimizer_state
 from ftkit.errors import ConfigError
 from ftkit.lightning.ranks import (
     RanksOfGroup,
@@ -23,6 +22,7 @@ from ftkit.lightning.ranks import (
     whole_optimizer,
 )
 from ftkit.lightning.strategy import ReplicaStrategy
+from ftkit.runtime.optimizer_state import load_optimizer_state
 from ftkit.runtime.state import reshard
 
 
@@ -56,6 +56,11 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
         if isinstance(obj, bool) and self.joined:
             return super().broadcast(obj, src)
         return tell_first(obj)
+
+    def barrier(self, name: str | None = None) -> None:
+        """Wait for the other processes of this group, and then for the other groups."""
+        RanksOfGroup.barrier(self, name)
+        ReplicaStrategy.barrier(self, name)
 
     # -- checkpoints are whole, as those of one process ----------------------------------------------------
 

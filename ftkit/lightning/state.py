@@ -1,143 +1,276 @@
-"""What replicas share beside weights: the place in the loops, callbacks, metrics, what hooks would save."""
+"""Collect the Trainer's state for a joining replica, and apply the state that a peer has sent."""
 
 from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
+import torch
+from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_leaves
+
+from ftkit.errors import JobMismatch
 from ftkit.lightning import progress
+from ftkit.lightning.attributes import ChangedAttributes
 from ftkit.runtime.state import can_be_sent
 
 logger = logging.getLogger(__name__)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
-"""Parts of a checkpoint that are handed over by themselves."""
-
+"""The parts of a checkpoint that are sent separately."""
 
 _UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
-"""What a ModelCheckpoint knows of its last file, but does not save: without it, who joins writes another."""
+"""Attributes that ModelCheckpoint does not save. Without them a joining replica would write an extra file."""
 
 
-def save_place(trainer: Any, begun: int) -> dict[str, Any]:
-    """Return how far training is, before the running step, of which `begun` batches have begun."""
+def save_place(trainer: Any) -> dict[str, Any]:
+    """Return the position in the loops, the state of the callbacks and the logged metrics."""
     states = {c.state_key: progress.pack_scores(c.state_dict()) for c in trainer.callbacks}
     last = {c.state_key: {k: v for k, v in vars(c).items() if k in _UNSAVED} for c in trainer.callbacks}
     return {
-        "loops": progress.save_progress(trainer, begun),
-        # Copies: the others' state is received in place, and these may be Lightning's own constants.
-        "callbacks": copy.deepcopy({key: state for key, state in states.items() if can_be_sent(state)}),
+        "loops": progress.save_progress(trainer),
+        # These are copied because a state is received in place, and they may be Lightning's own constants.
+        "callbacks": copy.deepcopy(_sendable(states, "the state_dict() of the callback")),
         "last_saved": {key: known for key, known in last.items() if known},
-        # Not the property, which would compute what is due at the end of an epoch only.
+        # The public property would compute the metrics that are due only at the end of an epoch.
         "metrics": copy.deepcopy(progress.pack_scores(trainer._logger_connector._callback_metrics)),
     }
 
 
-def load_place(trainer: Any, state: Mapping[str, Any], begun: int) -> None:
-    """Go on where the others are, with `begun` batches of the step begun here."""
+def load_place(trainer: Any, state: Mapping[str, Any]) -> None:
+    """Apply what `save_place` returned on a peer."""
     for callback in trainer.callbacks:
         saved = progress.unpack_scores(state["callbacks"].get(callback.state_key))
         if saved and "dirpath" in saved:
-            callback.dirpath = saved["dirpath"]  # else it forgets which checkpoints are the best
+            callback.dirpath = saved["dirpath"]  # otherwise it forgets which checkpoints are the best
         if saved:
             callback.load_state_dict(saved)
+        if saved and "n_averaged" in saved and isinstance(vars(callback).get("n_averaged"), torch.Tensor):
+            callback.n_averaged.fill_(saved["n_averaged"])  # a running SWA callback does not load this
         vars(callback).update(state["last_saved"].get(callback.state_key, {}))
     trainer._logger_connector._callback_metrics.update(progress.unpack_scores(state["metrics"]))
-    progress.load_progress(trainer, state["loops"], begun)
+    progress.load_progress(trainer, state["loops"])
 
 
 class SharedState:
-    """What the replicas of a strategy hand to who joins, and take over."""
+    """The state that the replicas of one fit share.
+
+    A peer sends its state from inside an epoch. The joining replica must still run that epoch's start hooks,
+    for their side effects in its own process. The received state already includes what these hooks do to
+    the model, the optimizers and the callbacks, so it is kept in host memory and applied again afterwards.
+    """
 
     def __init__(self, strategy: Any) -> None:
         self._strategy = strategy
+        self._trainer = strategy.lightning_module.trainer
+        self.attributes = ChangedAttributes(self._trainer)
         self._received: Any = None
-        """What the others have handed over, until this replica has its next batch."""
+        """A copy of the peer's state, which is kept until this replica draws its next batch."""
         self.is_behind = False
-        """Whether it came in an evaluation: then Lightning ends an epoch that is over for the others."""
+        """Whether the state arrived after the epoch loop had begun, which may still be in an old epoch."""
+        self._in_loop = False
+        self.was_healed = False
 
     def save(self) -> dict[str, Any]:
-        """Return all that a replica needs that joins."""
-        strategy = self._strategy
-        trainer = strategy.lightning_module.trainer
-        place = save_place(trainer, strategy.num_begun)
+        """Return everything that a joining replica needs."""
+        if self._received is not None:  # Lightning may have changed the live state since it arrived
+            return dict(self._received)
+        strategy, trainer = self._strategy, self._trainer
+        module, loop = strategy.lightning_module, trainer.fit_loop
+        place = save_place(trainer)
         progress.end_epoch(place["loops"])
+        schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         return {
-            "model": strategy.lightning_module.state_dict(),
-            "optimizers": [optimizer.state_dict() for optimizer in strategy.states],
-            "schedulers": [config.scheduler.state_dict() for config in strategy.lr_scheduler_configs],
+            "model": module.state_dict(),
+            "optimizers": [[type(o.optimizer).__name__, o.state_dict()] for o in strategy.states],
+            "schedulers": [[type(s).__name__, s.state_dict()] for s in schedulers],
             "precision": strategy.precision_plugin.state_dict(),
             **place,
             "hooks": {} if strategy.shards else _save_hooks(trainer),
-            "in_epoch": strategy.joined,
+            "attributes": self.attributes.save(),
+            "unpruned": [
+                None if _is_alias(*pair) else pair[0].detach() for pair in _lottery_tickets(trainer)
+            ],
+            # SWA's extra epoch for BatchNorm has no backward pass, and updates with the last gradients.
+            "gradients": [p.grad for p in module.parameters()] if loop._skip_backward else None,
+            "accumulate_grad_batches": trainer.accumulate_grad_batches,
+            "should_stop": bool(trainer.should_stop),
+            "loaders_epoch": loop._last_train_dl_reload_epoch,
+            "in_epoch": self._in_loop,
         }
 
     def load(self, state: Any) -> None:
-        """Take it over; a replica that trains already gets the place in the loops with its next batch."""
-        strategy = self._strategy
-        strategy.lightning_module.load_state_dict(state["model"])
-        for optimizer, saved in zip(strategy.states, state["optimizers"], strict=True):
-            optimizer.load_state_dict(saved)
-        strategy.precision_plugin.load_state_dict(state["precision"])
-        self._received, self.is_behind = state, strategy.joined
-        if not strategy.joined:
-            self._load_place()
-            if not state["in_epoch"]:
-                self.follow()
+        """Apply a peer's state, and keep it until the next batch if hooks may run before then."""
+        self.was_healed, self.is_behind = True, self._in_loop and state["in_epoch"]
+        self._received = _host_copy(state) if state["in_epoch"] else None
+        self._load_tensors(state, final=not state["in_epoch"])
+        if not self.is_behind:
+            self._load_trainer(state, final=not state["in_epoch"])
 
-    def _load_place(self) -> None:
-        trainer = self._strategy.lightning_module.trainer
-        load_place(trainer, self._received, self._strategy.num_begun)
-        if not self._strategy.shards:
-            _load_hooks(trainer, self._received)
+    def enter_epoch(self) -> None:
+        """Begin the peers' epoch on a replica that has just joined, before Lightning's epoch loop starts."""
+        loop, self._in_loop = self._trainer.fit_loop, True
+        if self._received is not None and not loop.done:
+            self._repeat_epoch_start()
+            self._load_again()
+            loop._restart_stage = "restarted_mid_epoch"  # Lightning then skips the epoch's start hooks
 
     def follow(self) -> None:
-        """A step has begun: undo what Lightning and its callbacks have done since the state came."""
-        state, strategy = self._received, self._strategy
+        """Move to the peers' position when a step has begun; this does nothing unless a state has arrived."""
+        state, trainer = self._received, self._trainer
         if state is None:
             return
-        module = strategy.lightning_module
-        trainer = module.trainer
         epoch = trainer.current_epoch
-        progress.load_progress(trainer, state["loops"], strategy.num_begun)
+        progress.load_progress(trainer, state["loops"])
         if self.is_behind:
             if trainer.current_epoch != epoch:
-                for part in trainer.callbacks:
-                    part.on_train_epoch_start(trainer, module)
-                module.on_train_epoch_start()
-            self._load_place()  # what these have changed included
-        for config, saved in zip(strategy.lr_scheduler_configs, state["schedulers"], strict=True):
-            config.scheduler.load_state_dict(saved)
-        for optimizer, saved in zip(strategy.states, state["optimizers"], strict=True):
-            for group, theirs in zip(optimizer.param_groups, saved["param_groups"], strict=True):
-                group.update({**theirs, "params": group["params"]})
+                self.attributes.load(state["attributes"], layers=False)
+                self._repeat_epoch_start()
+            self._load_again()
         self._received, self.is_behind = None, False
+
+    def _repeat_epoch_start(self) -> None:
+        trainer = self._trainer
+        module = trainer.lightning_module
+        self._strategy.loaders.reload(self._received["loaders_epoch"])
+        self.attributes.observe()
+        running, module._current_fx_name = module._current_fx_name, "on_train_epoch_start"
+        with _fixed_param_groups(self._strategy.optimizers):
+            for callback in trainer.callbacks:
+                callback.on_train_epoch_start(trainer, module)
+            module.on_train_epoch_start()
+        module._current_fx_name = running
+
+    def _load_again(self) -> None:
+        self._load_tensors(self._received, final=True)
+        self._load_trainer(self._received, final=True)
+
+    def _load_tensors(self, state: Any, *, final: bool) -> None:
+        """Load the model and the optimizers. Unless `final` is set, a hook may yet replace an optimizer."""
+        strategy = self._strategy
+        strategy.lightning_module.load_state_dict(state["model"])
+        ours = [type(optimizer.optimizer).__name__ for optimizer in strategy.states]
+        theirs = [kind for kind, _ in state["optimizers"]]
+        if ours == theirs:
+            for optimizer, (_, saved) in zip(strategy.states, state["optimizers"], strict=True):
+                optimizer.load_state_dict(saved)
+        elif final:
+            raise JobMismatch(
+                f"the peers train with the optimizers {theirs}, but this replica has {ours}. A hook that "
+                "replaces an optimizer must also do so in later epochs: test `current_epoch >= n`"
+            )
+        strategy.precision_plugin.load_state_dict(state["precision"])
+        for (initial, live), saved in zip(_lottery_tickets(self._trainer), state["unpruned"], strict=True):
+            initial.data = live.data if saved is None else saved.detach().to(initial.device, copy=True)
+
+    def _load_trainer(self, state: Any, *, final: bool) -> None:
+        strategy, trainer = self._strategy, self._trainer
+        self.attributes.load(state["attributes"], layers=final)  # SWA's hook reads BatchNorm's momentum
+        load_place(trainer, state)
+        if not strategy.shards:
+            _load_hooks(trainer, state)
+        # SWA adds or replaces a scheduler in its hook, and a replica that joins after its last use has none.
+        for config, (kind, saved) in zip(strategy.lr_scheduler_configs, state["schedulers"], strict=False):
+            if type(config.scheduler).__name__ == kind:
+                config.scheduler.load_state_dict(saved)
+        if final:
+            trainer.accumulate_grad_batches = state["accumulate_grad_batches"]
+            trainer.should_stop = state["should_stop"]
+        if state["gradients"] is not None:
+            for parameter, grad in zip(
+                trainer.lightning_module.parameters(), state["gradients"], strict=True
+            ):
+                parameter.grad = None if grad is None else grad.to(parameter.device)
+
+
+@contextmanager
+def _fixed_param_groups(optimizers: list[Any]) -> Iterator[None]:
+    """Make `add_param_group` do nothing, because the heal has already added the groups of the peers."""
+    optimizers = list(optimizers)
+    for optimizer in optimizers:
+        optimizer.add_param_group = lambda param_group: None
+    try:
+        yield
+    finally:
+        for optimizer in optimizers:
+            del optimizer.add_param_group
+
+
+def _host_copy(state: Any) -> Any:
+    """Return a deep copy of a state, with its tensors in host memory; shards stay on their device."""
+    copies: dict[int, Any] = {}
+    for tensor in tree_leaves(state):
+        if isinstance(tensor, DTensor):
+            copies[id(tensor)] = tensor.detach().clone()
+        elif isinstance(tensor, torch.Tensor):
+            copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
+    return copy.deepcopy(state, copies)
+
+
+def _lottery_tickets(trainer: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield each initial weight that ModelPruning keeps in order to reset to it, with the live parameter."""
+    for callback in trainer.callbacks:
+        for layer in (getattr(callback, "_original_layers", None) or {}).values():
+            for index, name in layer["names"]:
+                module, _ = callback._parameters_to_prune[index]
+                live = getattr(module, f"{name}_orig", getattr(module, name))
+                yield getattr(layer["data"], name), live
+
+
+def _is_alias(initial: torch.Tensor, live: torch.Tensor) -> bool:
+    """Return whether both share memory, as they do after Lightning has reset a weight on the same device."""
+    return initial.data_ptr() == live.data_ptr()
+
+
+_reported: set[str] = set()
+
+
+def _sendable(parts: Mapping[str, Any], what: str) -> dict[str, Any]:
+    """Return the parts that can be sent, and warn once about each of the others."""
+    found = {name: part for name, part in parts.items() if can_be_sent(part)}
+    for name in parts.keys() - found.keys() - _reported:
+        _reported.add(name)
+        logger.warning(
+            "a joining replica will not receive %s %r, which holds objects other than tensors, numbers, "
+            "strings and containers of them",
+            what,
+            name,
+        )
+    return found
 
 
 def _save_hooks(trainer: Any) -> dict[str, Any]:
-    """Return what the hooks for checkpoints would write, of the module, its data and the callbacks.
+    """Return what the checkpoint hooks of the module, the datamodule and the callbacks would write.
 
-    What cannot be sent, such as a class among the hyperparameters, is left out: each replica has its own.
-    Before there is anything to save a hook may fail, and none is called then where it would be loaded.
+    Hyperparameters are sent only if they can be; each replica has built the same ones.
     """
     checkpoint = _checkpoint(trainer)
     found = {name: progress.pack_scores(part) for name, part in checkpoint.items() if name not in _KNOWN}
-    return {name: part for name, part in found.items() if can_be_sent(part)}
+    found = {
+        name: part for name, part in found.items() if "hyper_parameters" not in name or can_be_sent(part)
+    }
+    return _sendable(
+        {name: part for name, part in found.items() if "hparams" not in name}, "the checkpoint entry"
+    )
 
 
 def _checkpoint(trainer: Any) -> dict[str, Any]:
+    """Return Lightning's checkpoint, or nothing if a hook fails, as it may before the first step."""
     try:
         found: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-    except Exception as error:  # whatever a script's hook may raise
+    except Exception as error:  # a user's hook may raise anything
         level = logging.WARNING if trainer.global_step else logging.DEBUG
-        logger.log(level, "a replica that joins does not get what hooks save: one fails", exc_info=error)
+        text = "a checkpoint hook failed, so a joining replica will not receive what the hooks save"
+        logger.log(level, text, exc_info=error)
         return {}
     return found
 
 
 def _load_hooks(trainer: Any, state: Mapping[str, Any]) -> None:
-    """Call the hooks for checkpoints with what the others' have written."""
+    """Call the hooks that load a checkpoint, with what the peer's hooks have saved."""
     if not state["hooks"]:
         return
     module, data = trainer.lightning_module, trainer.datamodule

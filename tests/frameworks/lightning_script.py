@@ -14,9 +14,8 @@ import sys
 
 import torch
 import torchmetrics
-from in_order import InOrder
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from ftkit.lightning import FtkitStrategy
 
@@ -105,7 +104,7 @@ def main() -> None:
         enable_model_summary=False,
     )
     if args.plain:
-        batches = DataLoader(data, batch_size=8, sampler=InOrder(len(data)))
+        batches = DataLoader(data, batch_size=8, sampler=DistributedSampler(data, 1, 0, seed=1))
     else:
         batches = DataLoader(data, batch_size=2 if args.shard else 4, shuffle=True)
     everything = DataLoader(data, batch_size=32)

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from in_order import InOrder
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -42,9 +41,9 @@ def main() -> None:
     model = nn.Sequential(nn.Linear(4, 16), nn.Tanh(), nn.Linear(16, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     if args.plain:
-        loader = DataLoader(data, batch_size=8, sampler=InOrder(len(data)))
+        loader = DataLoader(data, batch_size=8)
     else:
-        loader = DataLoader(data, batch_size=2 if args.shard else 4, shuffle=True)
+        loader = DataLoader(data, batch_size=2 if args.shard else 4)
     found = []
 
     def evaluate(net: nn.Module, batches: Iterable[Any]) -> None:

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from tests.frameworks.in_order import InOrder
+from ftkit.config import lightning_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # Lightning's own
 
@@ -31,6 +31,7 @@ class Module(lightning.LightningModule):
 
         self.net = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
         self.error = torchmetrics.MeanSquaredError()
+        self.seen = torchmetrics.SumMetric()
         self.schedule = schedule
         self.failed: set[int] = set()
         self.validated: list[tuple[int, int]] = []
@@ -46,6 +47,7 @@ class Module(lightning.LightningModule):
         return loss
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> torch.Tensor:
+        self.seen.update(len(batch[0]))
         loss = self.all_gather(self.loss(batch), sync_grads=True).mean()
         self.log("loss", loss, on_step=True, on_epoch=True, sync_dist=True)
         return loss
@@ -84,6 +86,23 @@ class Manual(Module):
         optimizer.step()
         self.lr_schedulers().step()
         return loss
+
+
+class EveryOther(Manual):
+    """Accumulates the gradients of two batches by hand."""
+
+    def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> None:
+        self.manual_backward(self.loss(batch))
+        if batch_idx % 2:
+            self.optimizers().step()
+            self.optimizers().zero_grad()
+
+
+class Quasi(Module):
+    """Uses an optimizer that evaluates the loss several times per step."""
+
+    def configure_optimizers(self) -> object:
+        return torch.optim.LBFGS(self.parameters(), lr=0.05, max_iter=2)
 
 
 class EveryThird(Manual):
@@ -146,7 +165,9 @@ def fit(
         enable_model_summary=False,
         **settings | arguments,
     )
-    order: dict[str, Any] = {"sampler": InOrder(len(data))} if plain else {"shuffle": True}
+    order: dict[str, Any] = (
+        {"sampler": DistributedSampler(data, 1, 0, seed=lightning_seed())} if plain else {}
+    )
     trainer.fit(module, DataLoader(data, 4, **order), DataLoader(data, 20), ckpt_path=checkpoint)
     return module, trainer
 
@@ -173,7 +194,11 @@ def fit(
             id="validation every 7 batches",
         ),
         pytest.param(Module, each("epoch"), {"max_epochs": -1, "max_steps": 23}, id="max_steps"),
+        pytest.param(Module, each("step"), {"accumulate_grad_batches": 3}, id="a short last step"),
+        pytest.param(Module, each("step"), {"limit_train_batches": 0.5}, id="half of each epoch"),
         pytest.param(Manual, each("step"), {}, id="manual"),
+        pytest.param(EveryOther, each("step"), {}, id="manual accumulation"),
+        pytest.param(Quasi, None, {"max_epochs": 1}, id="LBFGS"),
     ],
 )
 def test_a_fit_means_what_it_did(
@@ -185,10 +210,10 @@ def test_a_fit_means_what_it_did(
     assert (trainer.global_step, trainer.current_epoch) == (before.global_step, before.current_epoch)
     assert module.validated == plain.validated
     assert trainer.optimizers[0].param_groups[0]["lr"] == before.optimizers[0].param_groups[0]["lr"]
-    if kind is Module:
-        assert module.rates == plain.rates
+    assert module.rates == plain.rates
     for name, value in before.callback_metrics.items():
         assert float(trainer.callback_metrics[name]) == pytest.approx(float(value), rel=1e-3), name
+    assert module.seen.sum_value == plain.seen.sum_value
     same_weights(module, plain)
     assert pickle.dumps(module.error), "the whole model can be saved"
 
@@ -230,5 +255,5 @@ def test_who_joins_knows_of_the_last_checkpoint() -> None:
         "_defer_save_until_validation": True,
     }
     vars(trainers[0].checkpoint_callback).update(known)
-    load_place(trainers[1], save_place(trainers[0], begun=0), begun=0)
+    load_place(trainers[1], save_place(trainers[0]))
     assert vars(trainers[1].checkpoint_callback).items() >= known.items()

@@ -68,10 +68,10 @@ def test_transformers(accumulate: int, tmp_path: Path) -> None:
 @pytest.mark.filterwarnings("default")  # Lightning's own
 @pytest.mark.parametrize(("limit", "num_seen"), [(1.0, 64), (0.75, 48), (12, 48)])
 def test_lightning(limit: float, num_seen: int) -> None:
-    """Epochs that are limited are equally long, and each goes on where the last one has ended."""
+    """Each epoch trains on distinct samples, and `limit_train_batches` shortens all epochs equally."""
     model, trainer = fit(accumulate_grad_batches=2, limit_train_batches=limit)
     assert len(model.seen) == num_seen
-    assert sorted(model.seen[:32]) == list(range(32))
+    assert len(set(model.seen[: num_seen // 2])) == len(set(model.seen[num_seen // 2 :])) == num_seen // 2
     assert trainer.global_step == num_seen // 4
 
 
@@ -80,10 +80,6 @@ def test_lightning(limit: float, num_seen: int) -> None:
 def test_lightning_is_told_what_does_not_work(caplog: pytest.LogCaptureFixture) -> None:
     from lightning.pytorch.callbacks import LearningRateFinder
 
-    with pytest.raises(ConfigError, match="one training DataLoader"):
-        fit(num_loaders=2)
-    with pytest.raises(ConfigError, match="overfit_batches"):
-        fit(overfit_batches=2)
     with pytest.raises(ConfigError, match="max_time"):
         fit(accumulate_grad_batches=2, max_time={"hours": 1})
     with pytest.raises(ConfigError, match="a Trainer without FtkitStrategy"):
@@ -116,7 +112,7 @@ def test_lightning_keeps_the_log_of_a_replica_that_was_lost(tmp_path: Path) -> N
     assert (tmp_path / "lightning_logs" / "version_1" / "metrics.csv").exists()
 
 
-def fit(name: str = "trainer-0", num_loaders: int = 1, **arguments: Any) -> tuple[Model, Any]:
+def fit(name: str = "trainer-0", **arguments: Any) -> tuple[Model, Any]:
     import lightning  # takes seconds
 
     from ftkit.lightning import FtkitStrategy
@@ -144,8 +140,7 @@ def fit(name: str = "trainer-0", num_loaders: int = 1, **arguments: Any) -> tupl
         enable_model_summary=False,
         **{"logger": False} | arguments,
     )
-    loaders = [torch.utils.data.DataLoader(SAMPLES, batch_size=2, shuffle=True) for _ in range(num_loaders)]
-    trainer.fit(module, loaders[0] if num_loaders == 1 else loaders)
+    trainer.fit(module, torch.utils.data.DataLoader(SAMPLES, batch_size=2, shuffle=True))
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL, "as before the fit"
     return module.model, trainer
 

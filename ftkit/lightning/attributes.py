@@ -1,0 +1,104 @@
+"""Give a joining replica the plain attributes that training has changed on its peers.
+
+Hooks often set attributes that no `state_dict` holds: a loss weight, a dropout rate, a dataset's augmentation
+flag, or `track_running_stats` of a layer that was unfrozen. Only values that differ from those at the start
+of the fit are sent, so constants that are specific to a replica stay as they are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.utils.data import Dataset
+
+_SCALARS = (bool, int, float, str, type(None))
+_LONGEST_TUPLE = 16
+_LIGHTNING_OWN = {"_current_fx_name", "_metric_attributes", "_param_requires_grad_state", "_trainer"}
+_LAYER = "layer "
+_MISSING = object()
+
+
+class ChangedAttributes:
+    """The attributes of a Trainer's module, layers, callbacks, datamodule and training datasets."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._initial: dict[str, tuple[int, dict[str, Any]]] = {}
+        """For each object's name: its id, and the summary of its attributes when it was first seen."""
+
+    def observe(self) -> None:
+        """Record the initial attributes of the objects that have not been seen yet."""
+        for name, owner in self._owners():
+            if name not in self._initial or self._initial[name][0] != id(owner):
+                self._initial[name] = id(owner), _summary(owner)
+
+    def save(self) -> dict[str, dict[str, Any]]:
+        """Return the changed attributes of each object."""
+        found = {}
+        for name, owner in self._owners():
+            known, before = self._initial.get(name, (0, {}))
+            if known == id(owner) and (changes := _changes(owner, before, is_layer=name.startswith(_LAYER))):
+                found[name] = changes
+        return found
+
+    def load(self, state: Mapping[str, Mapping[str, Any]], *, layers: bool = True) -> None:
+        """Set the attributes that a peer has sent; those of the module's layers only if `layers` is set."""
+        for name, owner in self._owners():
+            if name in state and (layers or not name.startswith(_LAYER)):
+                vars(owner).update(state[name])
+
+    def _owners(self) -> Iterator[tuple[str, Any]]:
+        trainer = self._trainer
+        module = trainer.lightning_module
+        owners = {"module": module, "datamodule": trainer.datamodule}
+        for name, holder in [*owners.items()]:
+            held = getattr(holder, "__dict__", {})
+            owners |= {f"{name}.{key}": value for key, value in held.items() if isinstance(value, Dataset)}
+        combined = trainer.fit_loop._combined_loader
+        for number, source in enumerate(() if combined is None else combined.flattened):
+            for depth in range(1, 4):  # a Subset holds another dataset
+                owners[f"loader{number}" + ".dataset" * depth] = source = getattr(source, "dataset", None)
+        for number, callback in enumerate(trainer.callbacks):
+            if not _is_from_lightning(callback):  # Lightning's callbacks hold clocks and progress bars
+                owners[f"callback{number} {type(callback).__name__}"] = callback
+        for name, layer in module.named_modules():
+            if name and not hasattr(layer, "distributed_available_fn"):  # a metric counts its own batches
+                owners[_LAYER + name] = layer
+        return ((name, owner) for name, owner in owners.items() if hasattr(owner, "__dict__"))
+
+
+def _is_from_lightning(callback: Any) -> bool:
+    """Return whether a callback is one of Lightning's, or a subclass of a progress bar or the like."""
+    packages = ("lightning.", "pytorch_lightning.")
+    shipped = {kind.__name__ for kind in type(callback).__mro__ if kind.__module__.startswith(packages)}
+    return bool(shipped - {"Callback", "BaseFinetuning"})
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) is tuple:
+        return len(value) <= _LONGEST_TUPLE and all(type(item) in _SCALARS for item in value)
+    return type(value) in _SCALARS
+
+
+def _summary(owner: Any) -> dict[str, Any]:
+    """Return the plain attributes, and `[id]` in place of each other attribute."""
+    attributes = ((key, value) for key, value in vars(owner).items() if key not in _LIGHTNING_OWN)
+    return {key: value if _is_plain(value) else [id(value)] for key, value in attributes}
+
+
+def _changes(owner: Any, before: Mapping[str, Any], *, is_layer: bool) -> dict[str, Any]:
+    """Return the plain attributes that have changed, unless they may describe an object that is not sent.
+
+    An example is the length of a cache that a layer builds on demand. A replica that received the length
+    without the cache would never build it.
+    """
+    changed = {key: value for key, value in _summary(owner).items() if before.get(key, _MISSING) != value}
+    for key, value in changed.items():
+        if _is_plain(value):
+            continue
+        is_output = isinstance(vars(owner)[key], torch.Tensor | list | dict)
+        if is_layer or (before.get(key) is None and not is_output):
+            return {}
+    return {key: value for key, value in changed.items() if _is_plain(value)}

@@ -1,0 +1,95 @@
+"""Write Lightning checkpoints so that the death of the writer loses neither the old file nor the new one."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from ftkit.manager import Manager, engine_of
+
+logger = logging.getLogger(__name__)
+
+_SUFFIX = ".ftkit-partial"
+_ABANDONED_AFTER_S = 3600.0
+"""A partial file that has not changed for this long was left behind by a writer that died."""
+
+
+def make_atomic(checkpoint_io: Any) -> None:
+    """Make Lightning's `TorchCheckpointIO` replace local files atomically; other plugins stay as they are.
+
+    Lightning writes to the system's temporary directory and then moves the file. If the destination is on
+    another file system, that move is a copy, and a death during the copy destroys the previous file.
+    """
+    while getattr(checkpoint_io, "checkpoint_io", None) is not None:  # AsyncCheckpointIO wraps a plugin
+        checkpoint_io = checkpoint_io.checkpoint_io
+    save = checkpoint_io.save_checkpoint
+    if getattr(save, "__qualname__", "") == "TorchCheckpointIO.save_checkpoint":
+        checkpoint_io.save_checkpoint = partial(_save_atomically, save)
+
+
+def _save_atomically(
+    save: Callable[..., None], checkpoint: dict[str, Any], path: Any, storage_options: Any = None
+) -> None:
+    name = os.fspath(path).removeprefix("file://")
+    if "://" in name:  # an object store publishes a file only when it is complete
+        save(checkpoint, path, storage_options=storage_options)
+        return
+    target = Path(name).expanduser().absolute()
+    temporary = target.with_name(f".{uuid.uuid4().hex}{_SUFFIX}")
+    try:
+        save(checkpoint, temporary, storage_options=storage_options)
+        with temporary.open("rb") as file:
+            os.fsync(file.fileno())
+        temporary.replace(target)
+    finally:
+        temporary.unlink(missing_ok=True)
+    for abandoned in target.parent.glob(f".*{_SUFFIX}"):
+        with suppress(OSError):
+            if time.time() - abandoned.stat().st_mtime > _ABANDONED_AFTER_S:
+                abandoned.unlink()
+
+
+def is_confirmed(manager: Manager, *, wrote: bool) -> bool:
+    """Wait for the replica that writes a checkpoint, and return whether it finished.
+
+    All replicas call this after a save, where DDP has a barrier. Inside a step nothing is checked, because
+    a replica that has just joined may not take part in the save.
+    """
+    engine = engine_of(manager)
+    if engine.closed or engine.step.started or not manager.quorum_id:
+        return True
+    limit = manager.settings.heal_timeout
+    answer = engine.step.ask(lambda votes: votes.totals([float(wrote)], timeout_s=limit))
+    return wrote or answer is not None or engine.is_left_out()
+
+
+class UnreadableCheckpoint:
+    """The error from loading a checkpoint, which is raised only if no peer can supply the state."""
+
+    def __init__(self) -> None:
+        self._error: Exception | None = None
+
+    def defer(self, manager: Manager, path: Any, error: Exception) -> None:
+        """Keep the error until the job has been joined. In standalone mode, raise it immediately."""
+        if manager.settings.alone:
+            raise error
+        logger.warning(
+            "cannot load the checkpoint %s (%s: %s); trying to recover the state from the peers",
+            path,
+            type(error).__name__,
+            error,
+        )
+        self._error = error
+
+    def settle(self, *, recovered: bool) -> None:
+        """Raise the deferred error, unless this replica has received a trained state."""
+        error, self._error = self._error, None
+        if error is not None and not recovered:
+            raise error

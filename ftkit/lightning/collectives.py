@@ -1,0 +1,90 @@
+"""Implement the Trainer's collective operations over the current replicas."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.distributed.device_mesh import DeviceMesh
+
+from ftkit.algorithms.gather import all_gather
+from ftkit.errors import ConfigError
+from ftkit.frameworks.numbers import gather, reduce
+from ftkit.lightning.objects import broadcast
+from ftkit.lightning.options import TIMER_REFUSAL, refuse_group
+from ftkit.manager import Manager, engine_of
+
+if TYPE_CHECKING:
+    Base: Any
+else:
+    Base = object  # the next base class is Lightning's SingleDeviceStrategy
+
+
+class Collectives(Base):  # type: ignore[misc]  # see above
+    """The methods of the strategy through which replicas exchange values."""
+
+    manager: Manager | None
+    _mesh: DeviceMesh | None = None
+    """The processes of this replica group, if the model is sharded."""
+
+    @property
+    def _reachable(self) -> Manager | None:
+        """The manager, if the peers are at the same point of the fit and can take part in a collective."""
+        if self.manager is None or not self.joined or self._is_outdated:
+            return None
+        trainer = self.lightning_module.trainer
+        return None if trainer.sanity_checking or trainer.interrupted else self.manager
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Reduce a tensor over the replicas. In an evaluation each has all samples, so this is a mean."""
+        refuse_group(group)
+        manager, trains = self._reachable, self.lightning_module.trainer.training
+        if manager is None or not isinstance(tensor, torch.Tensor):
+            return tensor
+        if not (trains or tensor.is_floating_point()):
+            return tensor  # for example a loader's length, which a joining replica reads later than its peers
+        return reduce(manager, tensor, str(reduce_op or "sum") if trains else "mean")
+
+    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
+        """Stack the tensors of all replicas. In an evaluation, one entry covers all samples."""
+        refuse_group(group)
+        own = (tensor if sync_grads else tensor.detach())[None]
+        if self.manager is not None and self._in_training_step:
+            return all_gather(self.manager, own, mesh=self._mesh).rows
+        manager = self._reachable
+        if manager is None or not self.lightning_module.trainer.training:
+            return own
+        parts = gather(manager, tensor)
+        if tensor.dim():  # a replica that joined during the epoch has collected fewer rows
+            rows = min(len(part) for part in parts)
+            parts = [part[len(part) - rows :] for part in parts]
+        return torch.stack(parts)
+
+    def barrier(self, name: str | None = None) -> None:
+        """Wait for the other replicas, unless the fit is not running or is inside a step."""
+        if name == "train_dataloader()" and self.manager is not None:
+            self.loaders.begin_setup()
+        # A joining replica sets up its loaders later than its peers, and a save has already waited.
+        if str(name).endswith(("_dataloader()", ".save_checkpoint")):
+            return
+        manager = self._reachable
+        if manager is not None and not engine_of(manager).step.started:
+            manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Return the value of the replica with rank `src`; outside the training loop, return `obj`."""
+        if isinstance(obj, bool) and self.joined:
+            accumulates = self.lightning_module.trainer.accumulate_grad_batches > 1
+            if accumulates and self._num_batches and not self._in_training_step:
+                raise ConfigError(TIMER_REFUSAL)
+            return self.reduce_boolean_decision(obj and self.global_rank == src, all=False)
+        manager = self._reachable
+        return obj if manager is None else broadcast(manager, obj, src)
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Return whether all replicas decided so, or whether any did if `all` is False."""
+        manager = self._reachable
+        if manager is None:
+            return decision
+        share = float(reduce(manager, torch.tensor(float(decision)), "mean"))
+        return share == 1.0 if all else share > 0.0

@@ -1,0 +1,201 @@
+"""Prepare the Trainer's data loaders as DDP does, and assign their batches to the current replicas."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import logging
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from ftkit.errors import ConfigError
+from ftkit.frameworks.batches import Batches, deal
+from ftkit.lightning.progress import set_num_batches
+from ftkit.manager import Manager
+
+logger = logging.getLogger(__name__)
+
+
+def _connector_module(trainer: Any) -> Any:
+    """Return the module of the data connector, from the Lightning package that the Trainer belongs to."""
+    return importlib.import_module(type(trainer._data_connector).__module__)
+
+
+def _length(loader: Any) -> float:
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return math.inf
+
+
+class TrainingLoaders:
+    """The training loaders of one fit.
+
+    Args:
+        manager: the manager of this replica.
+        trainer: the Trainer.
+        splits: the Trainer's `use_distributed_sampler`.
+        on_step: called for each batch once its step has begun, before the epoch is read.
+    """
+
+    def __init__(self, manager: Manager, trainer: Any, *, splits: bool, on_step: Callable[[], None]) -> None:
+        self._manager, self._trainer, self._splits, self._on_step = manager, trainer, splits, on_step
+        self._batches: list[Batches] = []
+        self._sources: list[Any] = []
+        """The loaders as the script has given them."""
+        self._remaining: dict[int, int | None] = {}
+        """For each loader, the number of batches that follow the one that it yielded last."""
+        self._planned: list[float] = []
+        """For each loader, the number of batches in an epoch with the expected number of replicas."""
+        self._next = 0
+        self.resumed: Sequence[Any] = ()
+        """The positions of the loaders in the checkpoint from which the fit resumes."""
+
+    def begin_setup(self) -> None:
+        """Prepare for Lightning passing all loaders to `process`, again in the case of a reload."""
+        self._next = 0
+
+    def process(self, loader: Any) -> Batches:
+        """Return the stand-in for the next training loader."""
+        number, self._next = self._next, self._next + 1
+        if number < len(self._batches):
+            self._replace(number, loader)
+            return self._batches[number]
+        if self._manager.quorum_id:
+            raise ConfigError("train_dataloader() must return the same number of loaders in every epoch")
+        batches = deal(
+            self._manager,
+            self._distributed(loader),
+            partial(self._follow, number),
+            name=f"data{number}",
+            epoch_of=self._epoch,
+            on_iter=self._begin_iteration,
+        )
+        if number < len(self.resumed):
+            batches.load_state_dict(self.resumed[number])
+        self._batches.append(batches)
+        self._sources.append(loader)
+        self._planned.append(_length(batches))
+        return batches
+
+    def _replace(self, number: int, loader: Any) -> None:
+        batches = self._batches[number]
+        if loader is not batches:  # a CombinedLoader that is returned again already holds the stand-ins
+            self._sources[number] = loader
+            batches.replace(self._distributed(loader))
+        self._planned[number] = _length(batches)
+
+    def _distributed(self, loader: Any) -> Any:
+        """Return the loader with the DistributedSampler that Lightning would give it under DDP."""
+        trainer, connector = self._trainer, _connector_module(self._trainer)
+        if (
+            self._splits
+            and isinstance(loader, DataLoader)
+            and not isinstance(loader.sampler, DistributedSampler)
+            and not isinstance(loader.dataset, IterableDataset)
+        ):
+            stage = connector.RunningStage.TRAINING
+            sampler = connector._get_distributed_sampler(
+                loader,
+                shuffle=True,  # Lightning shuffles training data under DDP even if the loader does not
+                mode=stage,
+                overfit_batches=trainer.overfit_batches,
+                **trainer.strategy.distributed_sampler_kwargs,
+            )
+            loader = connector._update_dataloader(loader, sampler, mode=stage)
+        connector._auto_add_worker_init_fn(loader, trainer.global_rank)
+        return loader
+
+    def reload(self, epoch: float) -> None:
+        """Request the loaders again as the peers did in `epoch`, unless this replica did so too."""
+        trainer, connector = self._trainer, _connector_module(self._trainer)
+        loop = trainer.fit_loop
+        if not trainer.reload_dataloaders_every_n_epochs or loop._last_train_dl_reload_epoch == epoch:
+            return
+        counts = loop.epoch_progress.current
+        current, counts.completed = counts.completed, epoch  # this is `trainer.current_epoch`
+        try:
+            found = connector._request_dataloader(loop._data_source)
+        finally:
+            counts.completed = current
+        combined = found if isinstance(found, connector.CombinedLoader) else connector.CombinedLoader(found)
+        if trainer.overfit_batches:
+            connector._resolve_overfit_batches(combined, mode=connector.RunningStage.TRAINING)
+        for number, loader in enumerate(combined.flattened):
+            self._replace(number, loader)
+        loop._last_train_dl_reload_epoch = epoch
+
+    def _begin_iteration(self) -> None:
+        """Check the loaders' mode, and turn off prefetching, because drawing a batch begins a step."""
+        loop = self._trainer.fit_loop
+        if loop._data_fetcher is not None:
+            loop._data_fetcher.prefetch_batches = 0
+        mode = loop._combined_loader._mode
+        if mode == "max_size" and len(set(self._planned)) > 1:
+            raise ConfigError(
+                'FtkitStrategy does not support CombinedLoader(mode="max_size") for loaders of different '
+                'lengths: use "max_size_cycle" or "min_size"'
+            )
+        if mode != "min_size" and len(self._planned) > 1 and math.inf in self._planned:
+            raise ConfigError(
+                "FtkitStrategy supports a loader without a length alongside other training loaders only in "
+                'CombinedLoader(mode="min_size")'
+            )
+
+    def _epoch(self) -> int:
+        self._on_step()
+        return int(self._trainer.current_epoch)
+
+    def _follow(self, number: int, remaining: int | None) -> None:
+        """Tell Lightning where the epoch ends, after loader `number` has yielded a batch."""
+        self._remaining[number] = remaining
+        if self._trainer.fit_loop._combined_loader._mode == "min_size":
+            if number == len(self._batches) - 1:
+                known = [left for left in self._remaining.values() if left is not None]
+                set_num_batches(self._trainer, min(known, default=None), min(self._planned))
+        elif number == self._planned.index(max(self._planned)):
+            set_num_batches(self._trainer, remaining, max(self._planned))
+
+    def draw(self) -> Any:
+        """Draw the next batch and move it to the device, as Lightning's epoch loop does."""
+        trainer = self._trainer
+        batch, _, _ = next(trainer.fit_loop._combined_loader)
+        trainer.fit_loop._data_fetcher.fetched += 1
+        batch = trainer.precision_plugin.convert_input(batch)
+        batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
+        return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+
+    def state_dict(self) -> list[Any]:
+        """Return the positions of the loaders, for a checkpoint."""
+        return [batches.state_dict() for batches in self._batches]
+
+    def release(self) -> None:
+        """Put the script's loaders back into a CombinedLoader that the script may use in another fit."""
+        combined = self._trainer.fit_loop._combined_loader
+        if combined is not None and len(combined.flattened) == len(self._sources):
+            combined.flattened = list(self._sources)
+
+
+def whole(trainer: Any, loader: Any) -> Any:
+    """Return an evaluation loader that yields all samples, even if the script's sampler selects one rank's.
+
+    Each replica evaluates the whole dataset, so that the result does not depend on which replicas are alive.
+    """
+    sampler = getattr(loader, "sampler", None)
+    if not isinstance(sampler, DistributedSampler) or sampler.num_replicas == 1:
+        return loader
+    if type(sampler) is not DistributedSampler:
+        logger.warning(
+            "%s selects a part of the evaluation data for each replica. Replicas combine evaluation "
+            "results only as means, with sync_dist=True: use a sampler over the whole dataset",
+            type(sampler).__name__,
+        )
+        return loader
+    sampler = copy.copy(sampler)
+    sampler.num_replicas, sampler.rank = 1, 0
+    sampler.num_samples = sampler.total_size = int(_length(sampler.dataset))
+    return _connector_module(trainer)._update_dataloader(loader, sampler, mode=trainer.state.stage)

@@ -1,0 +1,236 @@
+"""Vote on each optimizer step of the Trainer, and repeat a step that the replicas do not commit.
+
+Lightning counts every batch as done. A failed step is therefore repeated inside Lightning's own call, with
+batches that are drawn again, so that its loops and callbacks see committed steps only.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from ftkit.algorithms.optimizer import Optimizer
+from ftkit.algorithms.replica import Replica
+from ftkit.errors import ConfigError
+from ftkit.lightning.loaders import TrainingLoaders
+from ftkit.lightning.metrics import MetricsBefore, metrics_of
+from ftkit.lightning.progress import count_batches, count_updates
+from ftkit.manager import Manager, engine_of
+from ftkit.runtime.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
+
+if TYPE_CHECKING:
+    Base: Any
+else:
+    Base = object  # the next base class is Lightning's SingleDeviceStrategy
+
+
+class _NotCommitted(BaseException):
+    """Ends an optimizer step before it changes anything. A script's `except Exception` does not catch it."""
+
+
+class Steps(Base):  # type: ignore[misc]  # see above
+    """The methods of the strategy that run a training step."""
+
+    manager: Manager | None
+    loaders: TrainingLoaders
+    _replica: Replica | None
+
+    def _reset_steps(self) -> None:
+        self._wrappers: list[Optimizer] = []
+        self._num_batches = 0
+        """The number of batches that have begun since the last committed step."""
+        self._accumulates = False
+        self._in_training_step = False
+        self._torchmetrics: list[Any] | None = None
+        self._metrics_before: MetricsBefore | None = None
+        self._substitute: tuple[Any, ...] | None = None
+        """The arguments that replace Lightning's in `training_step`, for the rest of the batch."""
+        self._has_stepped = False
+        """With manual optimization: whether an optimizer has stepped in the current batch."""
+        self._spans_epochs = False
+        """With manual optimization: whether the running step has accumulated batches of an earlier epoch."""
+        self._failed: list[ScheduleBefore] = []
+        """With manual optimization: the schedulers as they were when a step was dropped."""
+
+    @property
+    def states(self) -> list[Optimizer]:
+        """The wrappers that save and load the optimizers; a hook may replace an optimizer during a fit."""
+        assert self.manager is not None, "a fit is running"
+        known = {id(wrapper.optimizer): wrapper for wrapper in self._wrappers}
+        if [*known] != [id(optimizer) for optimizer in self.optimizers]:
+            self._wrappers = [
+                known.get(id(optimizer)) or Optimizer(self.manager, optimizer, name=f"optimizer{number}")
+                for number, optimizer in enumerate(self.optimizers)
+            ]
+        return self._wrappers
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Accumulate locally; with automatic optimization only the pass inside `optimizer_step` averages."""
+        super().on_train_batch_start(batch, batch_idx)
+        self._accumulates = self.lightning_module.automatic_optimization
+        self._substitute = None
+        if self._accumulates:
+            self._num_batches = batch_idx % self.lightning_module.trainer.accumulate_grad_batches
+        self._spans_epochs = self._num_batches > 0 and (self._spans_epochs or batch_idx == 0)
+        if not self._num_batches:
+            module = self.lightning_module
+            if self._torchmetrics is None or batch_idx == 0:
+                self._torchmetrics = metrics_of(module)
+            self._metrics_before = MetricsBefore(
+                self._torchmetrics, module.trainer.fit_loop.epoch_loop._results
+            )
+        self._num_batches += 1
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's `training_step`, with a batch that was drawn again if the step is repeated."""
+        args = self._substitute or args
+        self._in_training_step = True
+        try:
+            if not self.lightning_module.automatic_optimization:
+                return self._run_manually(args)
+            return self._forward(*args, **kwargs)
+        finally:
+            self._in_training_step = False
+
+    def _forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Run `training_step` as the forward pass of the replicated model, as Lightning does under DDP."""
+        assert self._replica is not None, "a fit is running"
+        with self._replica.no_sync() if self._accumulates else nullcontext(), self._replica.forward_pass():
+            return super().training_step(*args, **kwargs)
+
+    def backward(self, closure_loss: torch.Tensor, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Run the backward pass, which averages the gradients unless more passes follow in this step."""
+        with self._replica.no_sync() if self._replica is not None and self._accumulates else nullcontext():
+            return super().backward(closure_loss, optimizer, *args, **kwargs)
+
+    def optimizer_step(
+        self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
+    ) -> Any:
+        """Vote between the last backward pass and the update, and repeat the step until it is committed."""
+        update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
+        automatic = self.lightning_module.automatic_optimization
+        while True:
+            self._accumulates = False
+            try:
+                output = self._vote_and_update(optimizer, closure, update)
+            except _NotCommitted:
+                if automatic:
+                    self._repeat_accumulation(optimizer, closure)
+                    continue
+                if not (self._has_stepped or self._spans_epochs) and self._in_training_step:
+                    raise  # `_run_manually` repeats the batches
+                self._drop(optimizer)
+                output = None
+            self._num_batches, self._has_stepped = 0, True
+            return output
+
+    def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
+        manager = self.manager
+        assert manager is not None, "a fit is running"
+        updates = engine_of(manager).passes.updates
+        wrapper = next((w for w in self.states if w.optimizer is optimizer), None)
+        if wrapper is not None and (needs_closure(optimizer) or nested_optimizers(optimizer)):  # LBFGS, SAM
+            output = wrapper.step_with_rollback(update, closure)
+            if not wrapper.committed:
+                raise _NotCommitted
+            return output
+        voted = False
+
+        def vote() -> Any:
+            nonlocal voted
+            if voted:
+                raise ConfigError(
+                    f"{type(optimizer).__name__} calls its closure more than once per step; make `closure` a "
+                    "required argument of its step(), so that ftkit can undo a step that fails"
+                )
+            voted = True
+            loss = closure()
+            if not updates.vote(optimizer, manager):
+                raise _NotCommitted
+            return loss
+
+        try:
+            output = update(vote)
+        except _NotCommitted:
+            raise
+        except BaseException as error:
+            updates.finish(optimizer, manager, error)
+            raise
+        updates.finish(optimizer, manager)
+        return output
+
+    # -- repeating a step ------------------------------------------------------------------------------
+
+    def _begin_again(self) -> None:
+        """Take the failed step off Lightning's counters, and begin it again with the current replicas."""
+        assert self.manager is not None, "a step was voted on"
+        trainer = self.lightning_module.trainer
+        count_batches(trainer, begun=-self._num_batches, ended=1 - self._num_batches)
+        count_updates(trainer, begun=-1)
+        self._num_batches, self._substitute = 0, None
+        if self._metrics_before is not None:
+            self._metrics_before.restore()
+        self.manager.start_step()
+        if not trainer.fit_loop._skip_backward:
+            for optimizer in self.optimizers:
+                optimizer.zero_grad()
+
+    def _draw(self) -> OrderedDict[str, Any]:
+        """Draw and count the next batch, and return the arguments of `training_step` for it."""
+        trainer = self.lightning_module.trainer
+        loop = trainer.fit_loop.epoch_loop
+        batch = self.loaders.draw()
+        self._num_batches += 1
+        count_batches(trainer, begun=1)
+        arguments: OrderedDict[str, Any] = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)
+        return arguments
+
+    def _repeat_accumulation(self, optimizer: Any, closure: Callable[[], Any]) -> None:
+        """Repeat all batches of an automatic step but the last, which Lightning's `closure` will run."""
+        trainer = self.lightning_module.trainer
+        loop = trainer.fit_loop.epoch_loop
+        self._begin_again()
+        self._accumulates = True
+        arguments = self._draw()
+        while loop._should_accumulate():
+            loop.automatic_optimization._make_closure(arguments, optimizer, loop.batch_idx)()
+            count_batches(trainer, ended=1)
+            arguments = self._draw()
+        if self._num_batches > 1 and hasattr(closure, "_zero_grad_fn"):
+            closure._zero_grad_fn = None  # the failed step had one batch, at the end of a shorter epoch
+        count_updates(trainer, begun=1)
+        self._substitute = tuple(arguments.values())
+
+    def _run_manually(self, args: tuple[Any, ...]) -> Any:
+        """Run a manual `training_step`. If its first optimizer step fails, repeat that step's batches."""
+        module = self.lightning_module
+        trainer, owed = module.trainer, 0
+        while True:
+            self._has_stepped = False
+            try:
+                output = self._forward(*args)
+            except _NotCommitted:
+                trainer.profiler.stop("optimizer_step")
+                for parameter, was_trained in module._param_requires_grad_state.items():
+                    parameter.requires_grad = was_trained  # undo `toggle_optimizer`
+                module._param_requires_grad_state = {}
+                owed += self._num_batches
+                self._begin_again()
+            else:
+                while self._failed:
+                    self._failed.pop().restore()
+                if not owed or trainer.is_last_batch:
+                    return output
+                count_batches(trainer, ended=1)
+            args, owed = tuple(self._draw().values()), owed - 1
+
+    def _drop(self, optimizer: Any) -> None:
+        """Drop a manual step that cannot be repeated, and undo the scheduler steps that follow it."""
+        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
+        self._failed += [ScheduleBefore(s) for s in schedulers if s.optimizer is optimizer]
+        count_updates(self.lightning_module.trainer, begun=-1, ended=-1)  # Lightning is about to add one
