@@ -397,7 +397,7 @@ class Manager(DeprecatedManagerNames):
         self.shutdown()
         if isinstance(error, Exception) and isinstance(self._engine.mailbox.fatal, GroupOver):
             raise self._engine.mailbox.fatal from None  # and not what its collectives say of that
-        return isinstance(error, Overtaken)
+        return isinstance(error, Overtaken) or self._engine.has_reached_end(error)
 
 
 def engine_of(manager: Manager) -> Engine:

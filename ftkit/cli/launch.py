@@ -48,8 +48,8 @@ examples:
     ftkit launch --groups 2 -- train.py --lr 0.1
   four groups of two ranks each (FSDP inside the group), on an existing etcd:
     ftkit launch --groups 4 --nproc-per-group 2 --etcd http://10.0.0.1:2379 --job llm-7 -- -m my.train
-  two machines, two groups each; on the second one:
-    ftkit launch --groups 2 --first-index 2 --etcd http://10.0.0.1:2379 --job llm-7 -- train.py
+  two machines, two groups each; on the second one (the first one omits --first-index):
+    ftkit launch --groups 2 --first-index 2 --expected-replicas 4 --etcd http://10.0.0.1:2379 -- train.py
   give up a lost machine after 3 s, a stuck collective after 20 s:
     ftkit launch --groups 2 --lease-ttl 3 --timeout 20 -- train.py
   keep each group's output in a file:
@@ -60,7 +60,7 @@ signal n). A launched shell script should `exec` its last command, so that SIGTE
 """
 
 _OF_EACH_GROUP = ("replica_id", "group_rank", "group_world_size", "master_addr", "master_port")
-_FLAGS = (*CONNECTION, "min_replicas")
+_FLAGS = (*CONNECTION, "min_replicas", "expected_replicas")
 _TRAINERS = tuple(
     field.name for field in FIELDS if field.name not in (*_FLAGS, *_OF_EACH_GROUP) and not field.secret
 )
@@ -117,7 +117,8 @@ def run(args: argparse.Namespace) -> int:
     environ = child_environment()
     environ.pop(LAUNCH_NEWS, None)  # of a launch around this one
     given = {name: getattr(args, name) for name in _TRAINERS}
-    environ |= as_variables({**given, "min_replicas": settings.min_replicas})
+    expected = settings.expected_replicas or spec.num_groups
+    environ |= as_variables({**given, "min_replicas": settings.min_replicas, "expected_replicas": expected})
     width = max(len(name) + (0 if spec.num_ranks == 1 else 2) for name in spec.replica_ids())
     colour = sys.stdout.isatty() and not args.no_color and not environ.get("NO_COLOR")
     console = Console(sys.stdout, colour=colour, width=width)

@@ -264,6 +264,8 @@ class Settings(DeprecatedSettingsNames):
         return Policy(
             min_replicas=self.min_replicas,
             max_replicas=self.max_replicas,
+            expected_replicas=self.planned_replicas,
+            start_timeout=min(self.join_timeout, self.quorum_timeout / 2),  # the wait must not end training
             join_timeout=self.join_timeout,
             gather_window=self.gather_window,
             takeover_after=self.takeover_after,

@@ -67,6 +67,8 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
 
     It asks again when that changes.
     """
+    trains_since: int | None = None
+    """See `Ticket.trains_since`."""
     offered: int | None = None
     """The newest quorum that the ranks had been offered when they asked; None when they do not say.
 
@@ -130,6 +132,8 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     planned: bool = False
     """The others have gone on to the next quorum at the same vote."""
     finished: bool = False
+    trains_since: int = 0
+    """See `Finished.trains_since`."""
 
 
 class Frozen(msgspec.Struct, frozen=True):
@@ -210,7 +214,9 @@ class PutQuorum(msgspec.Struct, frozen=True):
     """To etcd: if `epoch` has the mod revision `revision` (0: absent), put it, and a copy in the timeline.
 
     `absent`: and if none of these member keys exists (those whom the quorum replaces without proof of death).
-    Training goes on, so `finished` is deleted.
+    `finished_revision`: and if `finished` has this mod revision (0: absent), so that the proposer has not
+    missed the end of the job (I11). `finished` is then deleted, unless the quorum has `finished_at`. With
+    None, `finished` is neither compared nor deleted.
     `by_time`: etcd has lost quorums of this job, so let its number be at least `number_by_time` (I9).
     Answer `ProposalFailed` when it was not so. The put itself is shown by the watch.
     """
@@ -219,6 +225,7 @@ class PutQuorum(msgspec.Struct, frozen=True):
     revision: int
     absent: tuple[str, ...] = ()
     by_time: bool = False
+    finished_revision: int | None = None
 
 
 class WatchTickets(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ Pure: every member computes the same plan from the same quorum and the same vers
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
@@ -31,11 +31,19 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan(
-    quorum: Quorum, replica_id: str, *, versions: Sequence[Version] | None = None, init_sync: bool = True
+    quorum: Quorum,
+    replica_id: str,
+    *,
+    versions: Sequence[Version] | None = None,
+    new: Collection[str] = (),
+    init_sync: bool = True,
 ) -> Plan:
     """Compute the part of `replica_id` in `quorum`.
 
     `versions` are what the members hold now, in the order of their seats; by default what the quorum says.
+    `new` names the members that have not trained since they started. If such a member has the highest
+    version, it has loaded a checkpoint, which may lack parts of the live state. It therefore heals if a
+    member that has trained holds the same version.
     With `init_sync`, members that start together take the initial state of the first of them.
 
     Raises:
@@ -50,10 +58,10 @@ def plan(
     anew = highest == FRESH and init_sync
     if anew:
         sources = sources[:1]
+    elif highest > FRESH:
+        sources = [r for r in sources if r not in new] or sources
     whole = set(sources)
-    healing = [
-        r for r, version in zip(ids, held, strict=True) if r not in whole and (version < highest or anew)
-    ]
+    healing = [r for r in ids if r not in whole]
     return Plan(
         quorum_id=quorum.id,
         replica_rank=ids.index(replica_id),

@@ -6,7 +6,7 @@ Pure questions about `Seen`; what follows from the answers is the machine's busi
 from __future__ import annotations
 
 from ftkit.core import events as ev
-from ftkit.core.model import Abort, Quorum, Run
+from ftkit.core.model import Abort, Finished, Quorum, Run, Ticket
 from ftkit.core.quorum import is_live, obituary, standing_ticket
 from ftkit.core.seen import Seen
 
@@ -98,10 +98,40 @@ def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
         return False
     for name in seen.members.keys() - {replica_id}:
         ticket = standing_ticket(seen, name)
-        at_work = ticket is None and seen.seat(name) is not None
+        seat = seen.seat(name)  # a restarted replica has the name of a member, but not its incarnation
+        at_work = ticket is None and seat is not None and is_live(seen, seat)
         if at_work or (ticket is not None and ticket.version.step >= finished.version.step):
             return False
     return run.has_ended(finished)
+
+
+def final_step(seen: Seen, run: Run) -> int | None:
+    """Return the step at which the job has finished, or None if a member that asks may still train (I11)."""
+    finished = seen.finished
+    if finished is None or not run.has_ended(finished):
+        return None
+    for name in seen.tickets:
+        ticket = standing_ticket(seen, name)
+        if ticket is None or ticket.leaving:
+            continue
+        if seen.members[name].training > finished.training or _may_train_on(ticket, finished, run):
+            return None
+    return finished.version.step
+
+
+def _may_train_on(ticket: Ticket, finished: Finished, run: Run) -> bool:
+    """Return whether a member's request for more steps outweighs another member's report of the end.
+
+    A replica that joined in the middle of a loop may count its iterations differently from the others. The
+    replica that has trained longer therefore decides where the job ends. Replicas that have trained equally
+    long may have different amounts of data, and the one with more data continues.
+    """
+    step, final = ticket.version.step, finished.version.step
+    if step > final:
+        return True
+    if ticket.trains_since is None:  # a user may start it by hand from the last checkpoint, to train longer
+        return step == final and not run.is_told
+    return step >= final - 1 and ticket.trains_since <= finished.trains_since  # it may have missed one vote
 
 
 def suspects(seen: Seen, replica_id: str, quorum: Quorum) -> tuple[str, ...]:

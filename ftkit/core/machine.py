@@ -193,6 +193,7 @@ class Member:
             few_will_do=want.few_will_do,
             unreached=want.unreached,
             stood_still=self._yields > 0,
+            trains_since=want.trains_since,
         )
         self._hold_anew()
 
@@ -222,8 +223,16 @@ class Member:
             version=event.version,
         )
         if isinstance(event, ev.Goodbye) and event.finished:
-            run, by = self._run_of, self.replica_id
-            self._finished = Finished(version=event.version, run_id=run.id, by=by, training=run.training)
+            run, since, before = self._run_of, event.trains_since, self.seen.finished
+            if before is not None and before.version == event.version:
+                since = min(since, before.trains_since)
+            self._finished = Finished(
+                version=event.version,
+                run_id=run.id,
+                by=self.replica_id,
+                training=run.training,
+                trains_since=since,
+            )
 
     # -- reactions ---------------------------------------------------------------------------------
 
@@ -426,7 +435,9 @@ class Member:
         if self.want is not None and has_finished(self.seen, self.replica_id, self.want, self._run_of):
             self._emit("finished", ev.Leave("finished"), once=True)
             return
-        answer = self._proposing.look(self.seen, at_work, order.index(self.replica_id), self._now)
+        answer = self._proposing.look(
+            self.seen, at_work, self._run_of, order.index(self.replica_id), self._now
+        )
         if isinstance(answer, ev.PutQuorum):
             self._emit("propose", answer)
             return

@@ -64,6 +64,11 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     0: its members had all left the quorum before, and waited for this one.
     """
+    finished_at: int | None = None
+    """The job's final step, if the job had finished before this quorum formed.
+
+    Such a quorum commits nothing (I11). It only lets its members reach the end of their scripts.
+    """
 
     def newest(self) -> Version:
         """Return the version that at least one member had reached when the quorum was formed."""
@@ -139,6 +144,8 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Live members of the last quorum that came to nothing whose machines this member could not reach."""
     stood_still: bool = False
     """Its holder was stopped for long, and others may have gone on from the state that it has."""
+    trains_since: int | None = None
+    """The step since which the holder has made every step itself; None if it has not trained yet."""
 
 
 class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -174,6 +181,8 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     by: str = ""
     time: float = 0.0
     training: int = 0
+    trains_since: int = 0
+    """The step since which the member that finished had made every step itself."""
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -215,6 +224,9 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The `SCHEMA` of the first member. The releases with version 1 did not store it."""
     min_replicas: int = 1
     max_replicas: int = 0
+    expected_replicas: int = 0
+    start_timeout: float = 60.0
+    """The first member's values, for `ftkit status`. The members do not have to agree on these two."""
     group_world_size: int = 1
     """0: each group has as many ranks as it likes."""
     outage_grace: float = 60.0
@@ -237,6 +249,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     min_replicas: int = 1
     max_replicas: int = 0
     """0: no limit. Members over the limit wait as spares."""
+    expected_replicas: int = 0
+    start_timeout: float = 60.0
+    """The first quorum of a run waits this long for `expected_replicas` members (I12)."""
     join_timeout: float = 60.0
     gather_window: float = 0.1
     takeover_after: float = 90.0

@@ -5,8 +5,11 @@ Pure: what was seen and the time go in.
 
 from __future__ import annotations
 
+import msgspec
+
 from ftkit.core import events as ev
-from ftkit.core.model import Policy, Quorum, Version
+from ftkit.core.judge import final_step
+from ftkit.core.model import Policy, Quorum, Run, Version
 from ftkit.core.planned_change import follow
 from ftkit.core.quorum import Wait, decide, quorum_id
 from ftkit.core.seen import Seen
@@ -28,14 +31,20 @@ class Proposing:
         self._begun = (0, 0.0)
         """The quorum in which this member trains, and since when."""
 
-    def look(self, seen: Seen, at_work: AtWork | None, place: int, now: float) -> ev.PutQuorum | Wait:
+    def look(
+        self, seen: Seen, at_work: AtWork | None, run: Run, place: int, now: float
+    ) -> ev.PutQuorum | Wait:
         """Return the quorum to put, or why and until when to wait.
 
         `at_work`: the quorum in which this member trains, and what its first step there has led to.
         `place` is this member's among the proposers.
         """
+        finished_at = None
         if at_work is None:
-            decision = decide(seen, self._policy, now)
+            finished_at, policy = final_step(seen, run), self._policy
+            if finished_at is not None:  # the quorum commits nothing, so any number of members will do
+                policy = msgspec.structs.replace(policy, min_replicas=1, expected_replicas=0)
+            decision = decide(seen, policy, now)
         else:
             if self._begun[0] != at_work[0].id:
                 self._begun = (at_work[0].id, now)
@@ -53,6 +62,9 @@ class Proposing:
             proposer=self._replica_id,
             reason=decision.reason,
             after=decision.after,
+            finished_at=finished_at,
         )
         by_time = seen.emptied or decision.id > quorum_id(seen) + 1  # somebody knows more quorums than etcd
-        return ev.PutQuorum(quorum, seen.quorum_revision, decision.absent, by_time)
+        # A planned change may race with a member that finishes, and must not delete its report.
+        finished_revision = seen.finished_revision if at_work is None else None
+        return ev.PutQuorum(quorum, seen.quorum_revision, decision.absent, by_time, finished_revision)

@@ -147,15 +147,20 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         wait = _wait_to_replace(view, given_up, policy, now, begun if old else None)
         if wait is not None:
             return wait
+    reason = describe({s.replica_id for s in seats}, set(chosen), joined=set(chosen) - set(old))
     if not old:
         wait = _wait_to_lead(view, candidates, chosen, policy, now)
+        is_first = all(candidates[r].trains_since is None for r in chosen)
+        if is_first and len(chosen) < policy.expected_replicas:
+            wait = wait or _wait_for_expected(view, chosen, policy, now)
+            reason += f"; only {len(chosen)} of {policy.expected_replicas} expected replica groups were ready"
         wait = wait or _wait_to_gather(view, chosen, policy, now)
         if wait is not None:
             return wait
     return Propose(
         id=next_id(view, candidates.values()),
         seats=tuple(Seat(r, candidates[r].incarnation, candidates[r].version) for r in chosen),
-        reason=describe({s.replica_id for s in seats}, set(chosen), joined=set(chosen) - set(old)),
+        reason=reason,
         absent=tuple(s.replica_id for s in given_up if s.replica_id not in view.members)[:MAX_ABSENT],
     )
 
@@ -260,6 +265,19 @@ def _wait_to_lead(
         return None
     who = f"{_names(chosen)} stood still while others may have gone on"
     return Wait(reason=f"{who}; waiting {until - now:.1f} s for them to come back", until=until)
+
+
+def _wait_for_expected(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:
+    """Delay the first quorum of a run for the missing replicas, but at most for `start_timeout` (I12).
+
+    A replica that trained alone would hold the only copy of the state, and would make steps with a smaller
+    batch than the job was planned for.
+    """
+    until = min(view.tickets_seen.get(r, now) for r in chosen) + policy.start_timeout
+    if now >= until:
+        return None
+    ready = f"{len(chosen)} of {policy.expected_replicas} expected replica groups are ready"
+    return Wait(reason=f"{ready}; waiting up to {policy.start_timeout:g} s for the others", until=until)
 
 
 def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:

@@ -31,6 +31,12 @@ SERVES_AGAIN = 100
 OTHERS = 3
 """A rank that itself fails gives up after `max_retries`; it bears with others this many times longer."""
 
+FINISHED = "finished"
+"""The reason to leave when the job has finished."""
+
+_NEW = -1
+"""Stands for a `trains_since` of None in the numbers that ranks exchange."""
+
 
 class Phase(Enum):
     """What is to be done next."""
@@ -68,6 +74,14 @@ class Rank:
         self._init_sync = init_sync
         self.phase = Phase.OUT
         self.version = FRESH
+        self.trains_since: int | None = None
+        """The step since which this rank has made every step itself; None until it has joined a quorum."""
+        self._last_step = 0
+        """The last step that this rank reached; unlike `version`, it survives a failed update or heal."""
+        self.outlasts_writer = False
+        """Whether this member has trained longer than the first member, which writes the checkpoints."""
+        self.holds_result = False
+        """Whether the job has finished, and this rank was present at its last step."""
         self.quorum: Quorum | None = None
         self.following: Quorum | None = None
         """The quorum after this one: formed while this one goes on, entered when a vote finds all ready."""
@@ -190,11 +204,12 @@ class Rank:
         left = self._left if self.phase is Phase.MEETING else max(self._left, number)
         version = self.version
         words = [over, bool(self.leaving), lost, left, number, -number, -version.epoch, -version.step]
-        return [*words, int(self.drift.found), *self.loop.group_status()]
+        since = [self.trains_since is None, self.trains_since or 0]
+        return [*words, *since, int(self.drift.found), *self.loop.group_status()]
 
     def apply_group_status(self, words: Sequence[int], now: float) -> None:
         """Act on how the ranks of the group stand: what is over, or lost, for one is so for all."""
-        over, leaving, lost, left, newest, oldest, quorum_id, step, differ, *loop = words
+        over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, *loop = words
         self.drift.found = bool(differ)
         if leaving:
             self.leave("another rank of the group leaves", now)
@@ -206,6 +221,7 @@ class Rank:
                 self.resumes = True
             return
         self.version = Version(-quorum_id, -step)  # a group is as far as the last of its ranks
+        self.trains_since = None if is_new else since
         self.loop.apply_group_status(loop)
         if newest != -oldest:
             self._void = newest  # one has taken an offer that another has yet to find
@@ -233,11 +249,19 @@ class Rank:
         if self.phase is not Phase.MEETING:
             self._left = self.quorum.id
         self.failed = self.error or self.leaving or why
-        if not self.rests:
+        if self.quorum.finished_at is not None:
+            self._count_discarded_step()
+        elif not self.rests:
             self._count_failure()
         self.rests = False
         self.quorum = self.following = None
         self.error, self.phase = "", Phase.OUT
+
+    def _count_discarded_step(self) -> None:
+        """Let a script finish an inner loop after the end of the job, but do not let it loop forever."""
+        self._failures += 1
+        if self._failures > OTHERS * self._max_retries:
+            self.leaving = self.leaving or FINISHED
 
     def _count_failure(self) -> None:
         self._own_failures += int(self.error_is_own)
@@ -256,6 +280,7 @@ class Rank:
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=self._is_in_the_middle and not self.resumes,
             unreached=unreached,
+            trains_since=self.trains_since,
             offered=offered,
         )
 
@@ -264,8 +289,9 @@ class Rank:
         assert self.quorum is not None, "there is somebody to meet"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
         numbers += self.loop.greeting()
+        own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
         for seat in self.quorum.seats:
-            numbers += self.version if seat.replica_id == self.replica_id else BROKEN
+            numbers += own if seat.replica_id == self.replica_id else (*BROKEN, _NEW)
         return numbers
 
     def met(self, greetings: Sequence[int]) -> Plan:
@@ -276,16 +302,46 @@ class Rank:
         self.drift.found = bool(differ)
         self.all_ask = last == -first > 0
         self.loop.met(numbers[:2])
-        versions = [Version(*pair) for pair in zip(numbers[2::2], numbers[3::2], strict=True)]
-        self.plan = made = plan(self.quorum, self.replica_id, versions=versions, init_sync=self._init_sync)
+        versions = [Version(*pair) for pair in zip(numbers[2::3], numbers[3::3], strict=True)]
+        since = numbers[4::3]
+        new = {seat.replica_id for seat, step in zip(self.quorum.seats, since, strict=True) if step == _NEW}
+        made = plan(self.quorum, self.replica_id, versions=versions, new=new, init_sync=self._init_sync)
+        self.plan = made
         if made.version < FRESH:
             self.fail("no member of it has a whole state")
+        elif not made.heals:
+            self._reach(made.version.step)
+        self._compare_with_writer(made, since[0])
+        self._check_finished(made)
         self.resumes = self.resumes and not lost and not made.healing
         if self.resumes:
             self.phase = Phase.COMPUTING
         else:
             self._settle()
         return made
+
+    def _reach(self, step: int) -> None:
+        """Record that this rank holds the state of `step`. A rank that missed one vote has made that step."""
+        if self.trains_since is None or step > self._last_step + 1:
+            self.trains_since = step
+        self._last_step = step
+
+    def _compare_with_writer(self, made: Plan, writer_since: int) -> None:
+        """Decide whether this member must report the end of the job, too: the writer may overshoot it."""
+        assert self.quorum is not None, "its members have met"
+        if self.quorum.seats[0].replica_id in made.healing:
+            writer_since = made.version.step
+        since = self.trains_since
+        self.outlasts_writer = made.replica_rank > 0 and since is not None and since < writer_since
+
+    def _check_finished(self, made: Plan) -> None:
+        """Leave a finished job at once if no member has its result: the script might save an old state."""
+        assert self.quorum is not None, "its members have met"
+        final = self.quorum.finished_at
+        self.holds_result = final is not None and made.version.step >= final - 1
+        if final is not None and not self.holds_result:
+            self.leaving = self.leaving or FINISHED
+            self.fail(f"the job has finished at step {final}")
 
     def _settle(self) -> None:
         """All have met, and no step is under way: see to it that all hold one state."""
@@ -317,7 +373,9 @@ class Rank:
     @property
     def is_up_to_date(self) -> bool:
         """Whether this member is at the newest version of its quorum."""
-        return self.plan is not None and self.version == self.plan.version
+        if self.plan is None or self.version != self.plan.version:
+            return False
+        return self.trains_since is not None or not self.plan.heals  # a checkpoint is not the live state
 
     def holding(self, digest: int) -> list[int]:
         """Return what to tell the members of this one's state; the greatest of each goes to `compared`.
@@ -346,6 +404,7 @@ class Rank:
         """The state has been received whole and verified."""
         assert self.plan is not None, "a heal follows a plan"
         self.version = self.plan.version
+        self._reach(self.version.step)
         self.drift.healed(self.plan, self.replica_id)
 
     def healed(self) -> None:
@@ -361,6 +420,7 @@ class Rank:
         """
         assert self.quorum is not None, "it has been joined"
         self.rests = True
+        self.trains_since = 0  # in local training each member makes its own number of rounds, and may go on
         if self.version == FRESH:
             self.version = Version(self.quorum.id, 0)
 
@@ -388,6 +448,7 @@ class Rank:
         self.phase = Phase.VOTING
         self._next = None if self.loop.place or self._cannot_serve else ready
         whole = ok and not self.error and self.version >= FRESH  # I5
+        whole = whole and self.quorum.finished_at is None  # I11
         following = self._next.id if self._next is not None else ALL_LEAVE if self.leaving else self.quorum.id
         step = self.version.step
         return ballot(
@@ -405,7 +466,8 @@ class Rank:
             return [1, 0, 0, 0]
         verdict = tally(reduced, participants=len(self.quorum.seats), min_replicas=self._min_replicas)
         if not verdict.commit:
-            self.fail(verdict.why)
+            final = self.quorum.finished_at
+            self.fail(verdict.why if final is None else f"the job has finished at step {final}")
         return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ)]
 
     def conclude(self, outcome: Sequence[int]) -> bool:
@@ -427,6 +489,7 @@ class Rank:
         """The update has been applied."""
         assert self.quorum is not None, "a step was voted on"
         self.version = Version(self.quorum.id, self.version.step + 1)
+        self._last_step = self.version.step
         self._own_failures = self._failures = 0
         self._go_on()
 

@@ -31,6 +31,7 @@ class Seen(View):
 
     control: dict[str, Control] = field(default_factory=dict)
     quorum_revision: int = 0
+    finished_revision: int = 0
     quorum_since: float = 0.0
     """When the quorum was seen first."""
     abort: Abort | None = None
@@ -69,6 +70,8 @@ class Seen(View):
             self._set_quorum(cast("Quorum | None", change.value), change.revision)
         elif change.section in ("abort", "finished"):
             setattr(self, change.section, change.value)
+            if change.section == "finished":
+                self.finished_revision = 0 if change.value is None else change.revision
         elif change.value is None:
             getattr(self, change.section).pop(change.name, None)
         else:

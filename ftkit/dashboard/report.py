@@ -120,7 +120,8 @@ class Dater:
 def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | None = None) -> Report:
     """Describe the job; `now` is monotonic, `wall` the time of day that quorums are stamped with."""
     if job.config is not None:  # what its members have agreed on; the rest is our own
-        agreed = ("min_replicas", "max_replicas", "outage_grace", "takeover_after")
+        sizes = ("min_replicas", "max_replicas", "expected_replicas")
+        agreed = (*sizes, "start_timeout", "outage_grace", "takeover_after")
         policy = msgspec.structs.replace(policy, **{name: getattr(job.config, name) for name in agreed})
     view = (dater or Dater()).view(job, policy, now)
     state, reason = _state(job, view, policy, now)

@@ -51,6 +51,8 @@ def own_config(
         schema=SCHEMA,
         min_replicas=policy.min_replicas,
         max_replicas=policy.max_replicas,
+        expected_replicas=policy.expected_replicas,
+        start_timeout=policy.start_timeout,
         group_world_size=group_world_size,
         outage_grace=policy.outage_grace,
         takeover_after=policy.takeover_after,

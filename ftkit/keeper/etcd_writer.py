@@ -317,7 +317,8 @@ class EtcdWriter:
         number = max(quorum.id, number_by_time(now)) if effect.by_time else quorum.id
         quorum = msgspec.structs.replace(quorum, id=number, time=quorum.time or now)
         value = encode(quorum)
-        over = Delete(self._keys.finished)  # who finished before the others has not ended the training
+        end, seen = self._keys.finished, effect.finished_revision
+        trains_on = seen is not None and quorum.finished_at is None
         oldest = self._keys.timeline_of(max(0, quorum.id - timeline_kept(len(value)) + 1))
         timeline: list[Op] = [
             Put(self._keys.timeline_of(quorum.id), value),
@@ -328,8 +329,13 @@ class EtcdWriter:
             [
                 Unchanged(self._keys.quorum, effect.revision),
                 *(Unchanged(self._keys.member_of(name), 0) for name in effect.absent),
+                *([] if seen is None else [Unchanged(end, seen)]),
             ],
-            [Put(self._keys.quorum, value), over, *(timeline if fits_twice else ())],
+            [
+                Put(self._keys.quorum, value),
+                *([Delete(end)] if trains_on else []),
+                *(timeline if fits_twice else ()),
+            ],
         )
         if not answer.succeeded:
             self._post(ev.ProposalFailed())

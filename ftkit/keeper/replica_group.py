@@ -104,6 +104,7 @@ class ReplicaGroup:
         wants = [self._wants[r] for r in sorted(self._wants)]
         if len(wants) < self.size:
             return None
+        since = [w.trains_since for w in wants]
         return ev.Want(
             version=min(w.version for w in wants),
             failed=next((w.failed for w in wants if w.failed), ""),
@@ -111,6 +112,7 @@ class ReplicaGroup:
             shrink_only=any(w.shrink_only for w in wants),
             few_will_do=all(w.few_will_do for w in wants),
             unreached=tuple(sorted({name for w in wants for name in w.unreached})),
+            trains_since=None if None in since else max(step or 0 for step in since),
             offered=min((w.offered for w in wants if w.offered is not None), default=None),
         )
 
@@ -132,6 +134,7 @@ class ReplicaGroup:
         return ev.Goodbye(
             how=next((g.how for g in said if g.how != "left"), "left"),
             version=min(g.version for g in said),
+            trains_since=max(g.trains_since for g in said),
             planned=all(g.planned for g in said) and not self.deserted,
             finished=any(g.finished for g in said) if self.deserted else all(g.finished for g in said),
         )

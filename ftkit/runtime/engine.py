@@ -500,10 +500,14 @@ class Engine:
         if isinstance(error, SystemExit) and not (error.code or isinstance(error, Left | AlreadyFinished)):
             ended = self.exits_at_end()
         else:
-            ended = error is None
+            ended = error is None or self.has_reached_end(error)
         if ended and self.joined and not self.closed:
             self.bootstrap.end_training()
         self.leave(ended=ended)
+
+    def has_reached_end(self, error: BaseException | None) -> bool:
+        """Return whether `error` only stops a loop that went on after the last step of the job."""
+        return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
     def exits_at_end(self) -> bool:
         """Say whether training has finished where the script calls `sys.exit()`: after the last sample."""
@@ -524,6 +528,7 @@ class Engine:
         tells = self.saves or (
             self.committed and (self.errored() is not None or self.participating_rank() == 0)
         )
+        tells = tells or (self.committed and self.step.rank.outlasts_writer)
         finished = ended and tells and not self.is_left_out()
         self.closed = True
         try:

@@ -16,7 +16,7 @@ from functools import partial
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
-from ftkit.core.rank import Phase, Rank
+from ftkit.core.rank import FINISHED, Phase, Rank
 from ftkit.errors import (
     Aborted,
     AlreadyFinished,
@@ -109,6 +109,7 @@ class Quorums:
         """Since when peers are waited for (monotonic clock); None when none are."""
         self.finished = False
         """Whether training has come to its own end."""
+        self._has_discarded = False
         mailbox.on_offer = self._offered
 
     def members(self) -> tuple[str, ...]:
@@ -405,6 +406,17 @@ class Quorums:
                 text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s"
                 logger.info(text, plan.version, num / 1e6, seconds, rate, names)
 
+    def warn_of_discarded_step(self) -> None:
+        """Tell the user, once, that the script has made a step after the end of the job."""
+        if self.rank.holds_result and not self._has_discarded:
+            self._has_discarded = True
+            logger.warning(
+                "another replica has finished the job, so the steps of this replica after step %d are "
+                "discarded. A replica can join in the middle of an inner loop; take the position in that "
+                "loop from manager.start_step()",
+                self.rank.version.step,
+            )
+
     def settled(self) -> bool:
         """All members are in the quorum, at one version; say whether that is news."""
         quorum = self.quorum
@@ -420,7 +432,7 @@ class Quorums:
         """Say goodbye and end training here, in order."""
         why = self.rank.leaving
         self.say_goodbye(planned=self.rank.planned, finished=self.finished)
-        if why == "finished":
+        if why == FINISHED:
             logger.warning(
                 "nothing is left to do: the others have finished training job %r meanwhile. To train anew, "
                 "give all members a new run_id (FTKIT_RUN_ID) or another job name",
@@ -437,7 +449,10 @@ class Quorums:
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
-        self._keeper.send(ev.Goodbye(how=how, version=self.rank.version, planned=planned, finished=finished))
+        version, since = self.rank.version, self.rank.trains_since or 0
+        self._keeper.send(
+            ev.Goodbye(how=how, version=version, planned=planned, finished=finished, trains_since=since)
+        )
         self.mailbox.wait(lambda: self.mailbox.gone or self.mailbox.fatal, self.settings.lease_ttl)
 
     def record(self, kind: str, **detail: object) -> None:

@@ -349,6 +349,7 @@ class TrainingStep:
         if not committed:
             why = self.rank.error or self.rank.failed
             self.quorums.record("failed_step", why=why)
+            self.quorums.warn_of_discarded_step()
         return committed
 
     def _replica_rank(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from ftkit.core import events as ev
@@ -20,6 +21,7 @@ def come_back(
     version: Version = FRESH,
     left: int = 0,
     others: dict[str, Version | None] | None = None,
+    since: int | None = None,
 ) -> list[ev.Effect]:
     """Return what the machine of `a` wants done, which has just started; `b` and `c` have ended.
 
@@ -34,7 +36,7 @@ def come_back(
         talk.change("members", name, record(name))
         if theirs is not None:
             talk.change("tickets", name, ticket(name, 3, theirs))
-    effects = talk.hear(ev.Want(version=version, left=left))
+    effects = talk.hear(ev.Want(version=version, left=left, trains_since=since))
     talk.hold()
     assert talk.machine.ticket is not None
     return effects + talk.change("tickets", "a", talk.machine.ticket) + talk.tick(5.0)
@@ -116,3 +118,22 @@ def test_the_end_is_written_with_the_goodbye_and_only_if_training_came_to_it() -
         assert (end is not None) == goodbye.finished
         if end is not None:
             assert (end.version, end.run_id, end.by) == (Version(2, 99), "night", "a")
+
+
+@pytest.mark.parametrize(
+    ("since", "finisher_since", "finished_at"),
+    [(40, 0, 99), (0, 0, None), (0, 40, None), (60, 40, 99)],
+    ids=["it has rejoined", "it has more data", "the rejoined replica ends early", "it has rejoined later"],
+)
+def test_the_replica_that_has_trained_longer_decides_where_the_job_ends(since, finisher_since, finished_at):
+    end = msgspec.structs.replace(END, trains_since=finisher_since)
+    proposal = only(come_back(end, version=END.version, left=2, since=since), ev.PutQuorum)
+    assert proposal.quorum.finished_at == finished_at
+    assert proposal.finished_revision
+
+
+def test_a_restarted_replica_without_a_ticket_is_not_taken_for_a_member_that_trains():
+    talk = Talk(current=LAST)
+    talk.change("finished", "", END)
+    talk.change("members", "b", msgspec.structs.replace(record("b"), incarnation="b2"))
+    assert only(talk.hear(ev.Want(version=FRESH)), ev.Leave).what == "finished"

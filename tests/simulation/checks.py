@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from simulation.world import Violation
 
 from ftkit.core.heal_plan import Plan
-from ftkit.core.model import BROKEN, FRESH, Quorum, Version
+from ftkit.core.model import BROKEN, FRESH, Finished, Quorum, Version
 
 if TYPE_CHECKING:
     from simulation.replica import Job
@@ -59,6 +59,10 @@ class Checks:
         """In which of etcd's lives a quorum was first written: a wiped etcd cannot keep I3 by itself."""
         self.newest = (0, job.etcd.cluster)
         """The highest number of a quorum, and in which of etcd's lives that was written."""
+        self.final_step: int | None = None
+        """The step at which a member has reported the end of the job that had trained from the start."""
+        self.after_end: set[tuple[object, ...]] = set()
+        """The quorums that were formed after that report."""
         self.forgiving = False
         """Whether a wiped etcd may have let an unrelated job count the same numbers (I8)."""
 
@@ -74,8 +78,16 @@ class Checks:
 
     def put(self, key: str, value: object) -> None:
         """A key was written."""
+        if isinstance(value, Finished):
+            trainer = self.job.replicas[value.by].trainer
+            if trainer is not None and trainer.num_commits == value.version.step == self.job.num_steps:
+                self.final_step = value.version.step
         if key != "epoch" or not isinstance(value, Quorum):
             return
+        if self.final_step is not None:
+            self.after_end.add((value.id, value.seats))
+        if not self.num_quorums:
+            self._planned_size(value)
         self.num_quorums += 1
         seats = ", ".join(f"{s.replica_id}@{s.version}" for s in value.seats)
         self.job.world.say("etcd", "quorum %d: %s (by %s; %s)", value.id, seats, value.proposer, value.reason)
@@ -85,6 +97,12 @@ class Checks:
         }
         self.clusters.setdefault((value.id, value.seats), self.job.etcd.cluster)
         self._agree(value)
+
+    def _planned_size(self, first: Quorum) -> None:
+        """I12: the first quorum has the expected size, or its members have waited for the others."""
+        policy, now = self.job.policy, self.job.world.now
+        if len(first.seats) < policy.expected_replicas and now < policy.start_timeout:
+            raise Violation("I12", f"the first quorum has {len(first.seats)} members after {now:.2f} s")
 
     def _number(self, quorum: Quorum) -> bool:
         """I9: numbers rise whatever becomes of etcd; say whether this is the first in an emptied one."""
@@ -115,10 +133,19 @@ class Checks:
         if seat is None or seat.incarnation != trainer.incarnation:
             raise Violation("I2", f"{trainer.name} entered quorum {quorum.id}, which does not name it")
         self.lived.setdefault((quorum.id, quorum.seats), Lived(quorum))
+        if trainer.place == 0 and trainer.trainer.is_restored and not plan.heals:
+            self._lacks_nothing(trainer, quorum)
         if not plan.heals and trainer.version != plan.version:
             raise Violation(
                 "I4", f"{trainer.name} at {trainer.version} counts as up to date with {plan.version}"
             )
+
+    def _lacks_nothing(self, restored: Process, quorum: Quorum) -> None:
+        """I4: a checkpoint does not count as up to date next to a member that has committed that version."""
+        for other in self.job.trainers():
+            has_trained = other.num_commits > 0 and other.version == restored.version
+            if has_trained and quorum.names(other.name, other.incarnation):
+                raise Violation("I4", f"{restored.name} keeps its checkpoint, and {other.name} has trained")
 
     def served(self, sources: list[Process], plan: Plan) -> None:
         """Some members served their state to one that heals."""
@@ -174,6 +201,8 @@ class Checks:
         now = self.job.world.now
         if state is None:
             raise Violation("I5", f"{trainer.name} committed onto a half-written state")
+        if (quorum.id, quorum.seats) in self.after_end and not self._repeats_last_step(trainer, quorum):
+            raise Violation("I11", f"{trainer.name} commits {trainer.version} after the job has finished")
         self.has_drifted = self.has_drifted or trainer.drifted
         if not trainer.drifted:  # else it has until the next comparison
             self._same_start(trainer, quorum, before, state)
@@ -196,6 +225,10 @@ class Checks:
             trainer.replica.checkpoint = (trainer.version, trainer.state or 0)
             if trainer.version.step % SAVED_EVERY == 0:
                 self.job.saved = trainer.replica.checkpoint
+
+    def _repeats_last_step(self, trainer: Process, quorum: Quorum) -> bool:
+        """Return whether a commit repeats the last step for a member that has missed its vote."""
+        return trainer.version.step == self.final_step and quorum.newest().step == trainer.version.step - 1
 
     def _same_start(self, trainer: Process, quorum: Quorum, before: Version, state: int) -> None:
         """I1: all members of a quorum begin a step with one state."""

@@ -16,7 +16,7 @@ from simulation.world import World
 
 from ftkit.core import events as ev
 
-FOR_ALL = (("members",), ("epoch",), ("abort", "control"), ("departed",))
+FOR_ALL = (("members",), ("epoch",), ("abort", "control"), ("departed", "finished"))
 """What every keeper watches: with one watch in truth, but here each part may be late on its own."""
 
 FOR_PROPOSERS = (("tickets",),)

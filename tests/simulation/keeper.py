@@ -16,7 +16,7 @@ from simulation.fake_etcd import FOR_ALL, FOR_PROPOSERS, Lease, Stream
 from simulation.world import Pipe
 
 from ftkit.core import events as ev
-from ftkit.core.model import Abort, Quorum, number_by_time
+from ftkit.core.model import Abort, Quorum, Run, number_by_time
 from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
 
@@ -29,6 +29,8 @@ BUSY = 0.2
 
 TODAY = 1.8e9
 """When the simulation begins, in seconds since 1970."""
+
+RUN = Run(id="simulated")
 
 SILENCE_S = 1.0
 """Without word from etcd for this long, what was seen is old news."""
@@ -148,7 +150,7 @@ class Keeper:
     def hear_hello(self, place: int, running: Quorum | None) -> None:
         """A rank connects."""
         if self.alive:
-            hello = Hello(rank=place, pid=1, host=f"host-{self.name}", transport="", running=running)
+            hello = Hello(rank=place, pid=1, host=f"host-{self.name}", transport="", running=running, run=RUN)
             self.group.joined(hello)
             if self.group.complete:
                 self.hear(self.group.ready())
@@ -313,6 +315,8 @@ class Keeper:
         etcd.put(f"departed/{self.name}", departed)
         if effect.abort is not None:
             self._put_abort(effect.abort)
+        if effect.finished is not None:
+            etcd.put("finished", msgspec.structs.replace(effect.finished, time=TODAY + self.world.now))
         if self.lease is not None:
             etcd.revoke(self.lease)
         return "gone"
@@ -332,8 +336,12 @@ class Keeper:
             return "changed"
         if any(self.etcd.get(f"members/{r}") is not None for r in effect.absent):
             return "changed"
+        if effect.finished_revision not in (None, self.etcd.revision_of("finished")):
+            return "changed"
         number = number_by_time(TODAY + self.world.now) if effect.by_time else 0
         self.etcd.put("epoch", msgspec.structs.replace(effect.quorum, id=max(effect.quorum.id, number)))
+        if effect.finished_revision is not None and effect.quorum.finished_at is None:
+            self.etcd.delete("finished")
         return "put"
 
     def _proposed(self, result: object) -> None:

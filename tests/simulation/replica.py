@@ -40,6 +40,10 @@ class Job:
         self.kill_sources = 0
         self.num_questions = 0
         self.num_places = 1
+        self.num_steps = 0
+        """The length of the script's loop; 0: it has no end."""
+        self.overshoot = 0
+        """How many steps more a replica tries that has joined in the middle of training."""
         self.saved: tuple[Version, int] | None = None
         """The newest checkpoint, which all replica groups can read."""
         self.resumes = False

@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+import msgspec
 from simulation.checks import Checks
 from simulation.faults import KINDS, LIVES, Fault, draw, relief, strike
 from simulation.replica import Job, Replica
@@ -30,6 +31,7 @@ POLICY = Policy(
     gather_window=0.1,
     takeover_after=7.0,
     outage_grace=3.0,
+    start_timeout=4.0,
 )
 
 
@@ -42,6 +44,12 @@ class Schedule:
     num_ranks: int = 1
     min_replicas: int = 1
     max_replicas: int = 0
+    expected_replicas: int = 0
+    start_spread: float = 0.0
+    """The replicas start at random times within this many seconds; 0: almost together."""
+    num_steps: int = 0
+    overshoot: int = 0
+    """See `Job` for these two."""
     window: float = 12.0
     faults: tuple[Fault, ...] = ()
     num_questions: int = 0
@@ -97,12 +105,11 @@ def run(
 ) -> Outcome:
     """Run a schedule to its end or to the first violation."""
     world = World(seed=schedule.seed, keep_story=keep_story)
-    policy = POLICY
-    if schedule.min_replicas != 1 or schedule.max_replicas:
-        changes = {"min_replicas": schedule.min_replicas, "max_replicas": schedule.max_replicas}
-        policy = Policy(**{**{f: getattr(POLICY, f) for f in POLICY.__struct_fields__}, **changes})
+    sizes = {name: getattr(schedule, name) for name in ("min_replicas", "max_replicas", "expected_replicas")}
+    policy = msgspec.structs.replace(POLICY, **sizes)
     job = Job(world, policy, TTL_S, member_class, schedule.num_ranks)
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
+    job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
     outcome = Outcome(schedule)
     try:
@@ -126,7 +133,8 @@ def _play(job: Job, schedule: Schedule) -> None:
     world = job.world
     for i in range(schedule.num_replicas):
         job.replicas[f"r{i}"] = replica = Replica(job, f"r{i}")
-        world.after(world.rng.choice((0.0, 0.05, 0.4)) * world.rng.random(), replica.start)
+        spread = schedule.start_spread or world.rng.choice((0.0, 0.05, 0.4))
+        world.after(spread * world.rng.random(), replica.start)
     for fault in schedule.faults:
         world.after(fault.at, strike, job, fault)
     world.run(schedule.window)
@@ -175,6 +183,8 @@ def _all_is_well(job: Job, since: float) -> bool:
     replicas = [r for r in job.replicas.values() if r.wanted]
     if not replicas:
         return True
+    if job.checks.final_step is not None:
+        return False  # every replica must reach the end of its script, or be told that the job has finished
     trainers = [r.trainer for r in replicas]
     if any(t is None or not t.alive for t in trainers):
         return False
@@ -226,6 +236,41 @@ def draw_any(seed: int) -> Schedule:
     if seed % 16 == 6:
         return draw_places(seed)
     return draw_schedule(seed, kinds=list(KINDS) if seed % 8 == 7 else None)
+
+
+def draw_start(seed: int) -> Schedule:
+    """Draw a schedule in which the replicas start at different times, and some expected ones never do."""
+    rng, schedule = random.Random(f"start {seed}"), draw_schedule(seed)
+    expected = schedule.num_replicas + rng.choice((0, 0, 1))
+    expected = min(expected, schedule.max_replicas or expected)
+    return replace(schedule, expected_replicas=expected, start_spread=rng.choice((1.0, 3.0, 6.0)))
+
+
+def draw_end(seed: int) -> Schedule:
+    """Draw a schedule in which the job ends, and replicas that have rejoined try to make more steps."""
+    rng = random.Random(f"end {seed}")
+    num = rng.choice((2, 2, 3, 4))
+    faults = [Fault(rng.uniform(1.0, 3.0), "crash", rng.randrange(num))]
+    kinds = [
+        "crash",
+        "crash",
+        "join",
+        "slow watch",
+        "slow watches",
+        "late writes",
+        "kill keeper",
+        "split votes",
+    ]
+    for _ in range(rng.randint(0, 4)):
+        faults.append(Fault(rng.uniform(5.0, 9.0), rng.choice(kinds), rng.randrange(num), 3.0))
+    return Schedule(
+        seed=seed,
+        num_replicas=num,
+        expected_replicas=num,
+        num_steps=40,
+        overshoot=rng.randint(1, 3),
+        faults=tuple(sorted(faults)),
+    )
 
 
 def draw_questions(seed: int) -> Schedule:

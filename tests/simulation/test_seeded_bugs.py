@@ -6,6 +6,7 @@ A simulation that finds nothing proves something only if it would have found som
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -15,12 +16,14 @@ from simulation.faults import Fault
 from simulation.run import (
     Schedule,
     draw_any,
+    draw_end,
     draw_lives,
     draw_outage,
     draw_places,
     draw_planned,
     draw_questions,
     draw_schedule,
+    draw_start,
     draw_takeover,
     draw_wipe,
     run,
@@ -120,11 +123,11 @@ def compare_versions_by_step(patch: pytest.MonkeyPatch) -> None:
     original = rank.plan
 
     def by_step(
-        quorum: Quorum, replica_id: str, *, versions: Sequence[Version], init_sync: bool = True
+        quorum: Quorum, replica_id: str, *, versions: Sequence[Version], **more: Any
     ) -> heal_plan.Plan:
         level = max(v.epoch for v in versions)
         flat = [Version(level, v.step) for v in versions]
-        made = original(quorum, replica_id, versions=flat, init_sync=init_sync)
+        made = original(quorum, replica_id, versions=flat, **more)
         best = max(v for v in versions if v.step == made.version.step)
         return msgspec.structs.replace(made, version=best)
 
@@ -181,6 +184,8 @@ def a_rank_goes_on_without_another_one_of_its_group(patch: pytest.MonkeyPatch) -
         self.is_ahead = False
 
     patch.setattr(Loop, "apply_group_status", apply)
+    # The bug shows when the next quorum forms just as the ranks give up their step, so make that likely.
+    patch.setattr(trainer, "SALVAGE_S", 0.02)
 
 
 def one_rank_of_a_group_saves_its_step(patch: pytest.MonkeyPatch) -> None:
@@ -323,6 +328,37 @@ def unrelated_quorum_is_taken_for_ours(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Member, "_restore_quorum", restore)
 
 
+def a_checkpoint_of_the_current_version_skips_the_heal(patch: pytest.MonkeyPatch) -> None:
+    """The replica then lacks all state that the checkpoint does not contain."""
+    original = rank.plan
+    patch.setattr(rank, "plan", lambda *words, new, **more: original(*words, **more))
+
+
+def members_of_the_last_quorum_train_on(patch: pytest.MonkeyPatch) -> None:
+    """A replica that has rejoined commits more steps alone after the others have finished."""
+    patch.setattr(proposing, "final_step", lambda seen_, run_: None)
+
+
+def a_proposal_ignores_an_end_that_it_has_not_seen(patch: pytest.MonkeyPatch) -> None:
+    """The proposer knows that a member has left, but its watch has not yet shown `finished`."""
+    put = keeper.Keeper._put_quorum
+
+    def unguarded(self: keeper.Keeper, effect: ev.PutQuorum) -> object:
+        return put(self, msgspec.structs.replace(effect, finished_revision=None))
+
+    patch.setattr(keeper.Keeper, "_put_quorum", unguarded)
+
+
+def the_first_replica_starts_alone(patch: pytest.MonkeyPatch) -> None:
+    """The first quorum does not wait for `expected_replicas`."""
+    patch.setattr(quorum, "_wait_for_expected", lambda *_: None)
+
+
+def the_first_quorum_waits_without_limit(patch: pytest.MonkeyPatch) -> None:
+    """One expected replica that never starts blocks the job."""
+    patch.setattr(quorum, "_wait_for_expected", lambda *_: quorum.Wait(reason="waiting"))
+
+
 def several(draw: Callable[..., Schedule], **more: Any) -> Callable[[], Iterable[Schedule]]:
     """Draw schedules of one kind."""
     return lambda: (draw(seed, **more) for seed in range(MOST_SEEDS))
@@ -400,6 +436,9 @@ HEALS = several(draw_schedule, kinds=["kill source", "bad heals", "crash", "join
 DRIFTS = several(draw_schedule, kinds=["drift", "drift", "join", "crash"])
 WRITES = several(draw_schedule, kinds=["lost writes", "unanswered writes", "crash", "join"])
 SPLITS = several(draw_schedule, kinds=["split votes", "island", "suspend machine", "isolate", "crash"])
+CRASHES_IN_TURNS = several(
+    lambda seed: replace(draw_schedule(seed, kinds=["crash"]), num_ranks=2, num_places=2)
+)
 
 BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (forget_the_quorum_of_the_last_commit, "I1", SPLITS),
@@ -427,12 +466,17 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (quorums_are_formed_for_nobody, "I6", ANY),
     (a_question_is_asked_again_though_others_are_elsewhere, "I6", several(draw_questions)),
     (members_step_different_optimizers, "I1", several(draw_places)),
-    (a_rank_goes_on_without_another_one_of_its_group, "I6", several(draw_places)),
+    (a_rank_goes_on_without_another_one_of_its_group, "I6", CRASHES_IN_TURNS),
     (wish_that_crosses_an_offer_counts, "I6", CROSSING),
     (suspects_are_taken_for_dead, "I7", several(draw_outage)),
     (wiped_quorum_is_not_put_back, "I8", several(draw_wipe)),
     (unrelated_quorum_is_taken_for_ours, "I8", CLASH),
     (number_quorums_after_the_checkpoint, "I9", several(draw_lives)),
+    (a_checkpoint_of_the_current_version_skips_the_heal, "I4", several(draw_schedule, kinds=["crash"])),
+    (members_of_the_last_quorum_train_on, "I11", several(draw_end)),
+    (a_proposal_ignores_an_end_that_it_has_not_seen, "I11", several(draw_end)),
+    (the_first_replica_starts_alone, "I12", several(draw_start)),
+    (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
 ]
 
 

@@ -14,11 +14,13 @@ from simulation.run import (
     POLICY,
     Schedule,
     draw_any,
+    draw_end,
     draw_lives,
     draw_outage,
     draw_planned,
     draw_questions,
     draw_schedule,
+    draw_start,
     draw_takeover,
     draw_wipe,
     run,
@@ -63,7 +65,8 @@ def test_what_was_rare_stays_mended(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "draw", [draw_outage, draw_wipe, draw_takeover, draw_planned, draw_lives, draw_questions]
+    "draw",
+    [draw_outage, draw_wipe, draw_takeover, draw_planned, draw_lives, draw_questions, draw_start, draw_end],
 )
 @pytest.mark.parametrize(
     "seeds", [range(20), pytest.param(range(20, 150), marks=pytest.mark.extended)], ids=["first", "more"]

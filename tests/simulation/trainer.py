@@ -44,6 +44,10 @@ class Trainer:
         self.incarnation = incarnation
         self.record = Record(replica_id=self.name, incarnation=incarnation, host=f"host-{self.name}")
         self.alive, self.frozen = True, False
+        self.overshoots = 0
+        """How many steps the script tries after the last one, because it joined within an inner loop."""
+        self.is_restored = version.step > 0
+        """Whether it holds only what a checkpoint contains, and not the live state."""
         self.keeper: Keeper | None = None
         self.ranks = [Process(self, i, version, state) for i in range(replica.job.num_ranks)]
         self._contact = -1e9
@@ -166,7 +170,7 @@ class Process:
         """That of the quorum that follows."""
         self.goodbye: ev.Goodbye | None = None
         self.inbox = Pipe(self.world)
-        self.num_commits = 0
+        self.num_commits = self._num_discarded = 0
         self._to_keeper = Pipe(self.world)
         self._said: dict[type, ev.Event] = {}
         """What a new keeper has to hear again."""
@@ -449,6 +453,8 @@ class Process:
         assert quorum is not None, "its members were met"
         plan = self.rank.met(greetings)
         self.replica.job.checks.enter(self, quorum, plan)
+        if self.place == 0 and not plan.heals:
+            self.trainer.is_restored = False
         if quorum.after:
             self.tell(ev.Entered(quorum.id))
         self.boundary()
@@ -510,6 +516,10 @@ class Process:
             return
         job.checks.served(sources, plan)
         self.state, self.drifted = sources[0].state, sources[0].drifted
+        if self.place == 0:
+            self.trainer.is_restored = False
+            if not self.num_commits and plan.version.step > 0:
+                self.trainer.overshoots = job.overshoot
         self.rank.end_heal()
         self.world.say(self.name, "healed to %s from %s", plan.version, [s.name for s in sources])
         self._collect("healed", HEAL_S)
@@ -574,6 +584,7 @@ class Process:
         quorum = self.rank.quorum
         assert quorum is not None, "there was a vote"
         if not self.rank.conclude(outcome):
+            self._num_discarded += self.rank.holds_result
             self.boundary()
             return
         job = self.replica.job
@@ -602,10 +613,31 @@ class Process:
 
     def _ask_others(self) -> None:
         """As `TrainingStep` does for `average_metrics`; then begin the next step."""
+        if self._is_done():
+            self._finish()
+            return
         if not self._question:
             self.boundary()
             return
         self._collect(("ask", 10 * self.rank.version.step + self._question), 2 * HEAL_S)
+
+    def _is_done(self) -> bool:
+        """Return whether the loop of the script has ended."""
+        last = self.replica.job.num_steps
+        return last > 0 and self.rank.version.step + self._num_discarded >= last + self.trainer.overshoots
+
+    def _finish(self) -> None:
+        """End the script as `Engine.leave` does."""
+        rank, plan = self.rank, self.rank.plan
+        assert plan is not None, "it has trained"
+        tells = not self._num_discarded and (plan.replica_rank == 0 or rank.outlasts_writer)
+        self._end_task()
+        self.cut()
+        rank.phase, rank.quorum = Phase.LEAVING, None
+        since = rank.trains_since or 0
+        self.goodbye = ev.Goodbye(version=rank.version, finished=tells, trains_since=since)
+        self.world.say(self.name, "reaches the end of its script at %s", rank.version)
+        self.tell(self.goodbye)
 
     def _hear(self, *, answer: bool) -> None:
         self._end_task()
@@ -629,7 +661,9 @@ class Process:
             self.boundary()
         elif self.rank.question:
             self.trainer.agree("again", self, [int(not self.rank.all_ask)], self._ask_again)
-        elif self.rank.lacks_members:
+        elif self._is_done():
+            self._finish()
+        elif self.rank.lacks_members and not self.rank.holds_result:
             self.fail("too few members are left")
             self.boundary()
         else:
