@@ -20,6 +20,9 @@ Raise it when replicas of two releases would misunderstand each other. Keys of e
 remain readable.
 """
 
+ANY_SHAPE = "[?]"
+"""In `JobConfig.layout`, the shape of a lazy parameter that is not initialized yet. It matches any shape."""
+
 
 class Version(NamedTuple):
     """Names one state: the quorum in which its last step was committed, and how many steps are.

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import re
 import secrets
 from typing import NamedTuple
 
-from ftkit.core.model import SCHEMA, JobConfig, Policy, Record
+from ftkit.core.model import ANY_SHAPE, SCHEMA, JobConfig, Policy, Record
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode, encode
@@ -25,6 +26,8 @@ _AGREED = (
     "takeover_after",
     "digest_every",
 )
+
+_SHAPE = re.compile(r"\[[^][]*\]")
 
 _MAX_LAYOUT_BYTES = 400_000
 """A longer layout is left out of the config: etcd takes 1.5 MB at most. The fingerprint still tells."""
@@ -83,7 +86,8 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
             return "token is not given here, but the job was started with one (set FTKIT_TOKEN)"
         return "token is not the one that the job was started with"
     if ours.fingerprint and theirs.fingerprint and ours.fingerprint != theirs.fingerprint:
-        return f"the model differs: {_first_difference(ours.layout, theirs.layout)}"
+        found = _first_difference(ours.layout, theirs.layout)
+        return None if found is None else f"the model differs: {found}"
     return None
 
 
@@ -91,11 +95,15 @@ def _text(name: str, value: float) -> str:
     return "free" if name == "group_world_size" and not value else f"{value:g}"
 
 
-def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str:
-    for mine, jobs in itertools.zip_longest(ours, theirs):
-        if mine != jobs and ours and theirs:
-            return f"{mine or 'no such tensor'} here, {jobs or 'no such tensor'} in the job"
-    return "its fingerprint is another (names, shapes or dtypes of its tensors, or how averages are sent)"
+def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | None:
+    """Name the first difference between two models whose fingerprints differ; lazy shapes are none."""
+    if not (ours and theirs) or ours == theirs:
+        return "it has another fingerprint (names, shapes or dtypes of parameters, or how gradients are sent)"
+    for mine, jobs in itertools.zip_longest(ours, theirs, fillvalue="no such tensor"):
+        is_lazy = ANY_SHAPE in mine or ANY_SHAPE in jobs
+        if mine != jobs and not (is_lazy and _SHAPE.sub("", mine) == _SHAPE.sub("", jobs)):
+            return f"{mine} here, {jobs} in the job"
+    return None
 
 
 class Admission:

@@ -157,6 +157,7 @@ class Healer:
         name = f"{plan.quorum_id}.{plan.version}"
         received: tuple[object, Progress] | None = None
         failure: Exception | None = None
+        is_rebuild = 0
         try:
             if plan.heals and self.settle(plan.version):
                 rank.end_heal()
@@ -168,19 +169,20 @@ class Healer:
             self._use_group(plan.quorum_id)
             if plan.heals:
                 received = self._receive(name, state, plan, records, rank)
+                is_rebuild = int(self._state.is_rebuild(received[0]))
             else:
                 changes = self._others_failed and self._state.beside_training and self.can_lend
                 self._transport.publish(name, state, **({"snapshot": True} if changes else {}))
         except Exception as error:
             failure = error
         if plan.heals and not self._state.beside_training:
-            (failed,) = self._connections.agree([int(failure is not None)])
+            failed, is_rebuild = self._connections.agree([int(failure is not None), is_rebuild])
             if failed and failure is None:
                 return None, GroupError("another rank of the group has not received its state")
         if received is None:
             return None, failure
         try:
-            self._state.load(received[0])
+            self._state.load(received[0], is_rebuild=bool(is_rebuild))
         except Exception as error:
             return None, error
         rank.end_heal()

@@ -5,6 +5,7 @@ It knows names and callbacks; it does not know how the state travels.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import logging
 import sys
@@ -18,6 +19,10 @@ from ftkit.groups.recut import Part, Shares
 from ftkit.runtime.cut import boxes_of, cut_of, is_elementwise
 from ftkit.runtime.digest import digest, total
 from ftkit.runtime.divergence import Divergence, Highest
+from ftkit.runtime.structure.describe import Declared, Description
+from ftkit.runtime.structure.layout import layout_of
+from ftkit.runtime.structure.restore import Restoration
+from ftkit.runtime.structure.specs import is_plain
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
@@ -27,6 +32,9 @@ logger = logging.getLogger(__name__)
 Load = Callable[[object], None]
 Save = Callable[[], object]
 CreateState = Callable[[torch.optim.Optimizer], None]
+
+_STRUCTURE = "ftkit structure"
+"""The key under which the state describes the structure of the declared models and optimizers."""
 
 _PLACES = {"last_epoch", "base_values"}
 """In the state of a schedule of learning rates: torch's, timm's."""
@@ -40,6 +48,8 @@ class StateRegistry:
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Load, Save]] = {}
         self._models: dict[str, torch.nn.Module] = {}
+        self._declared: dict[str, Declared] = {}
+        self._layouts: dict[str, list[str]] = {}
         self._ways: list[str] = []
         """How what is averaged of each of them is sent."""
         self._optimizers: list[torch.optim.Optimizer] = []
@@ -92,6 +102,8 @@ class StateRegistry:
         if not self._has_looked:
             self._has_looked = True
             self._look_for_schedules(state)
+        if (self._models or self._optimizers) and not self.beside_training:
+            state[_STRUCTURE] = Description(self._declared, self._optimizers).as_state()
         return state
 
     def _look_for_schedules(self, state: object) -> None:
@@ -104,18 +116,37 @@ class StateRegistry:
                 "schedule to ftkit.Optimizer, or put its state_dict() into yours"
             )
 
-    def load(self, state: object) -> None:
-        """Hand each part what was received for it.
+    def is_rebuild(self, state: object) -> bool:
+        """Return whether a received state has other modules, parameters or parameter groups."""
+        restoration = self._restoration(state)
+        return restoration is not None and restoration.is_rebuild()
+
+    def _restoration(self, state: object) -> Restoration | None:
+        if not isinstance(state, Mapping) or _STRUCTURE not in state:
+            return None
+        return Restoration(state[_STRUCTURE], self._declared, self._optimizers)
+
+    def load(self, state: object, *, is_rebuild: bool | None = None) -> None:
+        """Restore the structure of the models and optimizers, then pass each part its received state.
+
+        All ranks of a group must give the same `is_rebuild`, since it changes how often the callbacks run
+        (H5). The default is this rank's own answer.
 
         Raises:
-            JobMismatch: the state does not fit; it would not the next time, either.
+            JobMismatch: the state does not fit, and a retry would not change that.
         """
-        if not isinstance(state, Mapping) or set(state) != set(self._parts):
-            have = sorted(state) if isinstance(state, Mapping) else type(state).__name__
+        if not isinstance(state, Mapping) or set(state) - {_STRUCTURE} != set(self._parts):
+            have = sorted(set(state) - {_STRUCTURE}) if isinstance(state, Mapping) else type(state).__name__
             raise JobMismatch(
                 f"the received state has the parts {have}, this trainer has {sorted(self._parts)}: "
-                "all replicas must register the same"
+                "all replicas must register the same parts"
             )
+        if self.is_rebuild(state) if is_rebuild is None else is_rebuild:
+            state = self._detached(state)
+            self._let_script_rebuild(state)
+        restoration = self._restoration(state)
+        if restoration is not None:
+            restoration.restore()
         with self._calling():
             for name in sorted(self._parts):
                 try:
@@ -124,7 +155,36 @@ class StateRegistry:
                     if isinstance(error, _MISFITS) or "in loading state_dict" in str(error):
                         raise _misfit(name, error) from error
                     raise
+        if restoration is not None:
+            restoration.finish()
         self.received = True
+
+    def _detached(self, state: Mapping[str, object]) -> dict[str, object]:
+        """Copy what was received into a model's memory, because a rebuild may rename its tensors."""
+        tensors = (t for model in self._models.values() for t in (*model.parameters(), *model.buffers()))
+        live = {tensor.untyped_storage().data_ptr() for tensor in tensors if is_plain(tensor)}
+
+        def detach(tensor: torch.Tensor) -> torch.Tensor:
+            is_live = is_plain(tensor) and tensor.untyped_storage().data_ptr() in live
+            return tensor.detach().clone() if is_live else tensor
+
+        return {name: _mapped(part, detach) for name, part in state.items()}
+
+    def _let_script_rebuild(self, state: Mapping[str, object]) -> None:
+        """Give `load_state_dict` the first chance to change the structure.
+
+        A script may do that itself, and must do so for what cannot be rebuilt from a description. It would
+        apply its change a second time if ftkit had restored the structure before. Other scripts fail here.
+        The callbacks get copies of the containers, because they may remove what they have read.
+        """
+        with self._calling():
+            for name in sorted(self._parts):
+                try:
+                    self._parts[name][0](_mapped(state[name], lambda tensor: tensor))
+                except Exception as error:
+                    logger.debug(
+                        "the part %r does not load before the structure is restored: %r", name, error
+                    )
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
@@ -144,7 +204,10 @@ class StateRegistry:
         if sent:
             self._ways.append(f"sent {sent}")
         self._any_cut = any_cut and (self._any_cut or not self._models)
-        self._models[name or f"model{len(self._models) or ''}"] = module
+        name = name or f"model{len(self._models) or ''}"
+        reshard(module)
+        self._models[name], self._declared[name] = module, Declared(module)
+        self._layouts[name] = layout_of(name, module)
 
     def declare_optimizer(
         self, optimizer: torch.optim.Optimizer, create_state: CreateState | None = None
@@ -152,12 +215,14 @@ class StateRegistry:
         """Note an optimizer, whose parameters and state are equal on all replicas."""
         self._create_state = create_state or self._create_state
         mine = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        self._optimizers = [
-            other  # one that this replaces is no longer kept equal
-            for other in self._optimizers
-            if mine.isdisjoint(id(p) for group in other.param_groups for p in group["params"])
+        replaced = [
+            index
+            for index, other in enumerate(self._optimizers)
+            if not mine.isdisjoint(id(p) for group in other.param_groups for p in group["params"])
         ]
-        self._optimizers.append(optimizer)
+        self._optimizers = [other for index, other in enumerate(self._optimizers) if index not in replaced]
+        # A replacement keeps the position, because a joiner matches its optimizers by position.
+        self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
 
     def digest(self) -> int:
         """Return one number for all that must be equal on all replicas, as far as it was declared."""
@@ -212,14 +277,22 @@ class StateRegistry:
         return min(found, key=lambda device: device.index or 0)
 
     def layout(self) -> tuple[str, ...]:
-        """Describe how averages are sent, and each parameter and buffer of the models: `name shape dtype`."""
-        lines = [*self._ways]
-        for prefix, module in self._models.items():
-            entries = [*module.named_parameters(), *module.named_buffers()]
-            lines += [
-                f"{prefix}.{n} {list(t.shape)} {str(t.dtype).removeprefix('torch.')}" for n, t in entries
-            ]
-        return tuple(lines)
+        """Describe how gradients are sent, and the parameters that the models had when they were declared."""
+        return (*self._ways, *(line for lines in self._layouts.values() for line in lines))
+
+
+def _mapped(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:
+    """Copy the containers of a state, and apply a function to its tensors."""
+    if isinstance(state, torch.Tensor):
+        return function(state)
+    if isinstance(state, dict):
+        copied = copy.copy(state)  # keeps the type, and the `_metadata` of a module's state dict
+        for key, value in state.items():
+            copied[key] = _mapped(value, function)
+        return copied
+    if isinstance(state, list | tuple) and type(state) in (list, tuple):
+        return type(state)(_mapped(value, function) for value in state)
+    return state
 
 
 def _has_key(state: object, keys: set[str]) -> bool:
@@ -232,9 +305,10 @@ def _has_key(state: object, keys: set[str]) -> bool:
 def _misfit(name: str, error: Exception) -> JobMismatch:
     return JobMismatch(
         f"the state that the others hold does not fit here ({type(error).__name__} in the part {name!r}: "
-        f"{error}). Replicas run the same script with the same arguments. If it changes its model or its "
-        "optimizer in the middle of training, `load_state_dict` has to do so, too, before it loads what "
-        "was saved afterwards"
+        f"{error}). All replicas must run the same script with the same arguments. ftkit restores the "
+        "structure of the models and optimizers that it has wrapped or was given as `state`. If the script "
+        "changes the structure of another object, `load_state_dict` must repeat that change before it loads "
+        "the values"
     )
 
 

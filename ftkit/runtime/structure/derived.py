@@ -1,0 +1,110 @@
+"""Find, add and remove the ways in which torch derives a module's tensor from other tensors.
+
+These are pruning, parametrizations, and the older hooks of `weight_norm` and `spectral_norm`. The functions
+here only install the mechanism. The caller then corrects the shapes of the tensors, and a heal their values.
+"""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.utils import parametrize, prune
+from torch.nn.utils.spectral_norm import SpectralNorm
+from torch.nn.utils.weight_norm import WeightNorm
+
+from ftkit.runtime.structure.specs import HookSpec
+
+PRUNE = "prune"
+
+_KINDS: dict[str, tuple[Any, Any, Any]] = {
+    PRUNE: (prune.identity, prune.remove, ("_orig",)),
+    "weight_norm": (nn.utils.weight_norm, nn.utils.remove_weight_norm, ("_v", "_g")),
+    "spectral_norm": (nn.utils.spectral_norm, nn.utils.remove_spectral_norm, ("_orig",)),
+}
+"""For each kind of hook: the functions that add and remove it, and the suffixes of the parameters that it
+creates. The first of these parameters has the shape of the derived tensor."""
+
+
+def describe_hook(hook: object) -> HookSpec | None:
+    """Describe a forward pre-hook that derives a tensor; return None for any other hook."""
+    if isinstance(hook, prune.BasePruningMethod):
+        return HookSpec(PRUNE, hook._tensor_name)  # the mask holds the result of all pruning so far
+    if isinstance(hook, WeightNorm):
+        return HookSpec("weight_norm", hook.name, {"dim": hook.dim})
+    if isinstance(hook, SpectralNorm):
+        options = {"dim": hook.dim, "n_power_iterations": hook.n_power_iterations, "eps": hook.eps}
+        return HookSpec("spectral_norm", hook.name, options)
+    return None
+
+
+def hooks_of(module: nn.Module) -> list[HookSpec]:
+    """Return the hooks that derive tensors of this module, in the order in which they run."""
+    return [spec for hook in module._forward_pre_hooks.values() if (spec := describe_hook(hook))]
+
+
+def parametrizations_of(module: nn.Module) -> dict[str, nn.Module]:
+    """Return the list of parametrizations of each parametrized tensor of this module."""
+    if not parametrize.is_parametrized(module):
+        return {}
+    return dict(module.get_submodule("parametrizations").named_children())
+
+
+def match(module: nn.Module, hooks: list[HookSpec], parametrized: list[str]) -> None:
+    """Give a module exactly these hooks and parametrized tensors.
+
+    A new parametrization is `nn.Identity`. It is a submodule, which the caller replaces like any other.
+    """
+    for name in parametrizations_of(module).keys() - parametrized:
+        parametrize.remove_parametrizations(module, name)
+    for hook in reversed(hooks_of(module)):
+        if hook not in hooks:
+            _KINDS[hook.kind][1](module, hook.name)
+            _drop_load_hooks(module, hook.name)
+    for hook in hooks:
+        if hook not in hooks_of(module):
+            _ensure(module, hook.name)
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore", FutureWarning)  # the script has chosen the deprecated form
+                _KINDS[hook.kind][0](module, hook.name, **hook.options)
+    for name in parametrized:
+        if not parametrize.is_parametrized(module, name):
+            _ensure(module, name)
+            parametrize.register_parametrization(module, name, nn.Identity(), unsafe=True)
+
+
+def _drop_load_hooks(module: nn.Module, name: str) -> None:
+    """Remove the hook that `remove_spectral_norm` leaves behind; it would refuse a plain state dict."""
+    for key, wrapped in list(module._load_state_dict_pre_hooks.items()):
+        owner = getattr(getattr(wrapped, "hook", wrapped), "fn", None)
+        if isinstance(owner, SpectralNorm) and owner.name == name:
+            del module._load_state_dict_pre_hooks[key]
+
+
+def _ensure(module: nn.Module, name: str) -> None:
+    """Give a module that was just built a placeholder for a tensor that is about to be derived."""
+    if getattr(module, name, None) is None:
+        module._parameters[name] = nn.Parameter(torch.ones(1, 1, 1, 1, 1))
+
+
+def recompute(module: nn.Module) -> None:
+    """Recompute the derived tensors of a module from its current parameters."""
+    for hook in list(module._forward_pre_hooks.values()):
+        if isinstance(hook, prune.BasePruningMethod | WeightNorm):  # `SpectralNorm` would change its buffers
+            hook(module, ())
+
+
+def underived_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
+    """Return a module's own parameters under the names and with the shapes that they had before."""
+    found: dict[str, torch.Tensor] = {n: p for n, p in module._parameters.items() if p is not None}
+    for name, chain in parametrizations_of(module).items():
+        if originals := list(underived_parameters(chain).values()):
+            found[name] = max(originals, key=torch.Tensor.numel)
+    hooks = hooks_of(module)
+    for hook in sorted(hooks, key=lambda hook: -len(hook.name)):  # a derived tensor may be derived again
+        parts = [found.pop(hook.name + suffix, None) for suffix in _KINDS[hook.kind][2]]
+        if parts[0] is not None:
+            found[hook.name] = parts[0]
+    return found

@@ -1,0 +1,25 @@
+"""List the parameters of a model in a form that training does not change, for the admission of a replica."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from ftkit.core.model import ANY_SHAPE
+from ftkit.runtime.structure.derived import underived_parameters
+from ftkit.runtime.structure.specs import join, spec_of
+
+
+def layout_of(name: str, model: nn.Module) -> list[str]:
+    """Return `name shape dtype` for each parameter, as it was before any pruning or parametrization.
+
+    Buffers are not listed, because training may add and resize them.
+    """
+    lines = []
+    for path, module in model.named_modules():
+        if "parametrizations" in path.split("."):
+            continue
+        for key, parameter in sorted(underived_parameters(module).items()):  # pruning changes their order
+            spec = spec_of(parameter)
+            shape = ANY_SHAPE if spec.shape is None else list(spec.shape)
+            lines.append(f"{join(name, path, key)} {shape} {spec.dtype}")
+    return lines

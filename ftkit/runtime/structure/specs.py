@@ -1,0 +1,93 @@
+"""Define the description of models and optimizers that a source sends. It is plain data, encoded as JSON."""
+
+from __future__ import annotations
+
+import msgspec
+import torch
+from torch import nn
+
+
+class TensorSpec(msgspec.Struct, array_like=True):
+    """A parameter or buffer without its values."""
+
+    shape: tuple[int, ...] | None
+    """None for a tensor of a lazy module that is not initialized yet."""
+    dtype: str
+    requires_grad: bool
+    on_host: bool
+    is_plain: bool
+    """False for a tensor that a joiner cannot create: a subclass, or a sparse or quantized tensor."""
+
+
+class HookSpec(msgspec.Struct, array_like=True):
+    """A forward pre-hook of torch that computes the attribute `name` from other tensors of its module."""
+
+    kind: str
+    name: str
+    options: dict[str, int | float] = {}
+
+
+class ModuleSpec(msgspec.Struct, omit_defaults=True):
+    """One module, without the contents of its children."""
+
+    path: str
+    kind: str
+    """The qualified name of its class."""
+    origin: str | None = None
+    """Its path when the model was declared; None if it was created later."""
+    training: bool = True
+    children: dict[str, int | None] = {}
+    """Indices into the list of the model's modules."""
+    removed: list[str] = []
+    """The children that it had when the model was declared, and no longer has."""
+    parameters: dict[str, int | None] = {}
+    """Indices into `Structure.parameters`."""
+    buffers: dict[str, TensorSpec | None] = {}
+    non_persistent: list[str] = []
+    hooks: list[HookSpec] = []
+    parametrized: list[str] = []
+
+
+class OptimizerSpec(msgspec.Struct):
+    """The parameter groups of an optimizer."""
+
+    kind: str
+    groups: list[list[int]]
+    """Indices into `Structure.parameters`."""
+
+
+class Structure(msgspec.Struct):
+    """All declared models and optimizers."""
+
+    models: dict[str, list[ModuleSpec]]
+    """The modules of each model; a module comes after its parent."""
+    optimizers: list[OptimizerSpec]
+    parameters: list[TensorSpec]
+    orphans: dict[int, int | None]
+    """Parameters that an optimizer still holds, although they were removed from their model.
+
+    The value is the parameter that shares the orphan's memory, as after `weight_norm`, or None.
+    """
+
+
+def shape_of(tensor: torch.Tensor) -> tuple[int, ...] | None:
+    """Return the shape of a tensor, or None if it belongs to a lazy module and is not initialized."""
+    return None if nn.parameter.is_lazy(tensor) else tuple(tensor.shape)
+
+
+def is_plain(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is an ordinary dense tensor or parameter with data."""
+    is_dense = type(tensor) in (torch.Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return is_dense and not (tensor.is_quantized or tensor.is_meta or tensor.is_nested)
+
+
+def spec_of(tensor: torch.Tensor) -> TensorSpec:
+    """Describe a tensor."""
+    dtype = str(tensor.dtype).removeprefix("torch.")
+    on_host = tensor.device.type == "cpu"
+    return TensorSpec(shape_of(tensor), dtype, tensor.requires_grad, on_host, is_plain(tensor))
+
+
+def join(*names: str) -> str:
+    """Join the parts of a path; the root module has the empty path."""
+    return ".".join(filter(None, names))
