@@ -62,11 +62,24 @@ class Fragment:
     names: tuple[str, ...]
     parameters: tuple[torch.Tensor, ...]
     buffers: tuple[torch.Tensor, ...] = ()
+    slots: tuple[tuple[nn.Module, str, torch.Size], ...] = ()
+    """The owner, name and initial shape of each buffer; a forward pass may replace or resize it."""
 
     @property
     def tensors(self) -> tuple[torch.Tensor, ...]:
         """All of them, parameters first."""
-        return self.parameters + self.buffers
+        if not self.slots:
+            return self.parameters + self.buffers
+        return self.parameters + tuple(map(_current, self.slots, self.buffers))
+
+
+def _current(slot: tuple[nn.Module, str, torch.Size], first: torch.Tensor) -> torch.Tensor:
+    """Return the buffer that a module holds now. A resized buffer stays local, and a stand-in is averaged."""
+    module, name, shape = slot
+    for buffer in (getattr(module, name, None), first):
+        if isinstance(buffer, torch.Tensor) and buffer.shape == shape:
+            return buffer
+    return first.new_zeros(shape)
 
 
 def cut(sizes: Sequence[int], num: int) -> list[list[int]]:
@@ -110,13 +123,18 @@ def fragments_of(
         members = found[0]
         parts = cut([p.numel() for _, p in members], num_fragments)
         found = [[members[i] for i in part] for part in parts]
-    buffers = [b for b in nn.ModuleList(modules).buffers() if b.is_floating_point() and _has_mean(b)]
+    slots: dict[torch.Tensor, tuple[nn.Module, str, torch.Size]] = {}
+    for owner in nn.ModuleList(modules).modules():
+        for name, buffer in owner.named_buffers(recurse=False):
+            if buffer.is_floating_point() and buffer.layout is torch.strided and _has_mean(buffer):
+                slots.setdefault(buffer, (owner, name, buffer.shape))
     fragments = []
     for i, members in enumerate(found):
         if not members:
             raise ConfigError(f"fragment {i} of {len(found)} has no trained parameter")
         names, parameters = zip(*members, strict=True)
-        fragments.append(Fragment(names, parameters, () if i else tuple(buffers)))
+        own = {} if i else slots
+        fragments.append(Fragment(names, parameters, tuple(own), tuple(own.values())))
     return fragments
 
 

@@ -96,3 +96,13 @@ def test_more_fragments_than_tensors_are_refused() -> None:
         fragments_of(model, model.parameters(), 3)
     with pytest.raises(ConfigError, match="not both"):
         fragments_of([model, nn.Linear(1, 1)], [torch.ones(1)], 2)
+
+
+def test_a_fragment_follows_a_replaced_buffer_and_leaves_a_resized_one_alone():
+    model = nn.BatchNorm1d(3)
+    (fragment,) = fragments_of(model, model.parameters())
+    model.running_mean = torch.ones(3)
+    model.running_var.resize_(5)
+    *_, mean, variance = fragment.tensors
+    assert mean is model.running_mean
+    assert variance.shape == (3,)
