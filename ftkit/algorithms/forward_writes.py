@@ -38,6 +38,8 @@ class ForwardWrites:
         self._idempotent: set[torch.Tensor] = set()
         """Parameters that need no backup, because repeating the write changes nothing."""
         self._step = self._num_steps = 0
+        self.is_thorough = False
+        """Whether this step compares checksums, and looks for parameters that the forward pass replaces."""
         self._versions: list[int] | None = None
         """The version counters before the forward pass that is running; None if none is."""
         self._checksums: dict[torch.Tensor, int] = {}
@@ -47,16 +49,20 @@ class ForwardWrites:
         """Watch these parameters, which belong to these modules and submodules."""
         self._names, self._versions = names, None
         self._watched = [parameter for parameter in names if not parameter.is_inference()]
-        self._written &= names.keys()
+        replaced = self._written - names.keys()
+        self._written -= replaced
+        self._divergence.forget(replaced)
         tables = (m for m in modules if isinstance(m, nn.Embedding | nn.EmbeddingBag) and m.max_norm)
         self._idempotent = {p for table in tables for p in table.parameters(recurse=False)}
+        self.add(parameter for parameter in names if parameter in self._idempotent)
 
     def before_forward(self) -> None:
         """Record the state of the parameters."""
         step, summed = self._engine.passes.step, self._divergence.suspects
         if step != self._step:
             self._step, self._num_steps = step, self._num_steps + 1
-            if self._num_steps <= _FIRST_STEPS or self._engine.step.rank.compares():
+            self.is_thorough = self._num_steps <= _FIRST_STEPS or self._engine.step.rank.compares()
+            if self.is_thorough:
                 summed = set(self._watched)
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
@@ -64,17 +70,18 @@ class ForwardWrites:
             self._checksums = {p: checksum([p]) for p in summed - self._written if p in self._names}
         self._versions = versions(self._watched)
 
-    def after_forward(self) -> None:
-        """Exempt the parameters that have changed since `before_forward`; a second call does nothing."""
+    def after_forward(self) -> bool:
+        """Exempt the parameters that have changed since `before_forward`; return False if that was done."""
         before, self._versions = self._versions, None
         if before is None or self._step != self._engine.passes.step:
-            return
+            return False
         after = versions(self._watched)
         if after != before:
-            self._add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
+            self.add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
         if self._checksums:
             checksums, self._checksums = self._checksums, {}
-            self._add(p for p, old in checksums.items() if checksum([p]) != old)
+            self.add(p for p, old in checksums.items() if checksum([p]) != old)
+        return True
 
     def roll_back(self) -> None:
         """Undo the writes of a step that has failed, as far as they were expected."""
@@ -91,9 +98,10 @@ class ForwardWrites:
     def load_state_dict(self, names: Iterable[str]) -> None:
         """Exempt the parameters that a peer has exempted."""
         wanted = set(names)
-        self._add(parameter for parameter, name in self._names.items() if name in wanted)
+        self.add(parameter for parameter, name in self._names.items() if name in wanted)
 
-    def _add(self, parameters: Iterable[torch.Tensor]) -> None:
+    def add(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Record that the forward pass writes to these parameters."""
         new = [parameter for parameter in parameters if parameter not in self._written]
         for parameter in new:
             self._written.add(parameter)

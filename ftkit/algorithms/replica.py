@@ -182,7 +182,7 @@ class Replica:
             yield
         finally:
             self._redirected_in = before
-            self._writes.after_forward()
+            self._after_forward()
 
     def average(self) -> None:
         """Average the current gradients, after passes under `no_sync` that no synchronized pass follows."""
@@ -231,12 +231,14 @@ class Replica:
                 self._expects_in = 0 if accumulates else passes.step
                 if self._redirected_in != passes.step and backward_id() == OUTSIDE:
                     self._before_forward(accumulates=accumulates)
+            elif torch.is_grad_enabled() and self._redirected_in != passes.step:
+                self._writes.before_forward()  # a script may train in evaluation mode
 
         def follow(module: nn.Module, _: object, output: object) -> None:
             if not torch.is_grad_enabled() or self._in_schedule:
                 return
             if self._redirected_in != passes.step:
-                self._writes.after_forward()
+                self._after_forward()
             if not watch_backward(output, begun, passes.end_backward):
                 passes.end_backward()  # the output has no tensor on which a backward pass could be seen
 
@@ -300,6 +302,15 @@ class Replica:
         self.buffers.before_forward(accumulates=accumulates or self._engine.passes.more_follow)
         self._writes.before_forward()
 
+    def _after_forward(self) -> None:
+        if self._writes.after_forward() and self._writes.is_thorough and self._model.is_outdated():
+            before = self._model.averaged
+            self.refresh()
+            names = set(before.values())
+            self._writes.add(
+                p for p, name in self._model.averaged.items() if name in names and p not in before
+            )
+
     def _check_hooks(self) -> None:
         self._checked = True
         self._model.refuse_replaced()
@@ -309,7 +320,7 @@ class Replica:
     def _before_vote(self) -> None:
         if not self._is_removed:
             self._initial = []
-            self._writes.after_forward()  # with manual optimization, the update is inside `forward_pass`
+            self._after_forward()  # with manual optimization, the update is inside `forward_pass`
             self.buffers.before_vote()
 
     def _roll_back(self) -> None:
@@ -445,6 +456,8 @@ class Replica:
         if at >= len(running.buckets) - 1 or running.buckets[at].copied_late or running.nested:
             return False
         if len(self._engine.passes.replicas) > 1:  # all must send in one order, whatever they use (H4)
+            return False
+        if self._finds_unused and self._batch_norms.layers:  # their collectives must keep their order, too
             return False
         return running.arrived.issuperset(running.buckets[at].parameters)
 

@@ -24,7 +24,7 @@ class SyncBatchNorms:
 
     def __init__(self, manager: Manager) -> None:
         self._manager, self._engine = manager, engine_of(manager)
-        self._layers: list[nn.SyncBatchNorm] = []
+        self.layers: list[nn.SyncBatchNorm] = []
         self._surplus_in = 0
         """The step in which this replica has found that it has more micro-batches than another one."""
 
@@ -33,16 +33,16 @@ class SyncBatchNorms:
         for layer in module.modules():
             if isinstance(layer, nn.SyncBatchNorm) and layer.process_group in (None, dist.group.WORLD):
                 layer.__dict__["forward"] = _Forward(layer, self._forward)
-                if layer not in self._layers:
-                    self._layers.append(layer)
+                if layer not in self.layers:
+                    self.layers.append(layer)
 
     def remove(self) -> None:
         """Give the layers their own `forward` back."""
-        for layer in self._layers:
+        for layer in self.layers:
             forward = layer.__dict__.get("forward")
             if isinstance(forward, _Forward) and forward.normalize == self._forward:
                 del layer.__dict__["forward"]
-        self._layers.clear()
+        self.layers.clear()
 
     def _forward(self, layer: nn.SyncBatchNorm, x: torch.Tensor) -> torch.Tensor:
         check_batch_norm_input(layer, x)

@@ -35,6 +35,10 @@ class Divergence:
         self.exempt.add(parameter)
         self.suspects.discard(parameter)
 
+    def forget(self, parameters: set[torch.Tensor]) -> None:
+        """Drop the references to parameters that are no longer part of a model."""
+        self.exempt -= parameters
+
     def report(self) -> str:
         """List the tensors that differed in the last comparison; empty if they are not known."""
         more = len(self._differing) - _MAX_NAMES

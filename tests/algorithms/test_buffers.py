@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 import torch
@@ -232,6 +233,60 @@ def test_a_module_that_writes_its_weights_trains_to_the_end(replicas, caplog, st
     assert torch.equal(first.out.weight, second.out.weight)
     assert not torch.equal(first.codes, second.codes)
     assert caplog.text.count("tensors that differ: codes") == 2 * num_heals
+
+
+def test_a_module_that_replaces_a_parameter_in_forward_trains_to_the_end(replicas):
+    class Replacing(Reviving):
+        def forward(self, x):
+            self.codes = nn.Parameter(self.codes.detach().lerp(x[0], 0.5), requires_grad=False)
+            return super().forward(x, False)
+
+    def train(manager, rank):
+        model = Replacing()
+        optimizer = torch.optim.SGD(model.out.parameters(), 0.01)
+        manager.register_state({"model": model})
+        ddp, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, optimizer)
+        for step in range(7):
+            optimizer.zero_grad()
+            ddp(data(rank, step)).backward()
+            optimizer.step()
+            assert optimizer.committed
+        return model
+
+    first, second = replicas(2, train, digest_every=3, **PATIENT)
+    assert torch.equal(first.out.weight, second.out.weight)
+    assert not torch.equal(first.codes, second.codes)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SparseAdam, partial(torch.optim.SGD, momentum=0.9)])
+def test_sparse_optimizers_train_as_in_one_process_also_after_a_heal(replicas, kind):
+    plain = nn.Embedding(9, 2, sparse=True).double()
+
+    def loss(model, rank, step):
+        return model(torch.tensor([rank + step, 8])).square().sum()
+
+    def train(manager, rank):
+        model = copy.deepcopy(plain)
+        inner = kind(model.parameters(), 0.1)
+        manager.register_state({"model": model, "optimizer": inner})
+        ddp, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, inner)
+        diverges = rank == 1
+        while manager.current_step() < 5:
+            step = optimizer.zero_grad()
+            if diverges and step == 2:
+                diverges = False
+                model.weight.data += 1
+            loss(ddp, rank, step).backward()
+            optimizer.step()
+        return model.weight
+
+    found = replicas(2, train, digest_every=1, **PATIENT)
+    optimizer = kind(plain.parameters(), 0.1)
+    for step in range(5):
+        optimizer.zero_grad()
+        ((loss(plain, 0, step) + loss(plain, 1, step)) / 2).backward()
+        optimizer.step()
+    torch.testing.assert_close(found, [plain.weight] * 2)
 
 
 def test_a_weight_that_changes_outside_forward_is_reported_by_name(replicas):

@@ -12,7 +12,15 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-from ftkit.algorithms.torch_inside import OUTSIDE, at_end_of_backward, backward_id, shard_groups
+from ftkit.algorithms.torch_inside import (
+    OUTSIDE,
+    accumulates_all_gradients,
+    at_end_of_backward,
+    backward_id,
+    member_tables,
+    shard_groups,
+    versions,
+)
 
 ALGORITHMS = Path(__file__).resolve().parents[2] / "ftkit" / "algorithms"
 
@@ -101,3 +109,21 @@ def test_one_file_uses_what_torch_does_not_document() -> None:
     assert private_uses((ALGORITHMS / "torch_inside.py").read_text())
     assert private_uses("from torch.distributed._fsdp import x")
     assert private_uses("import torch\ntorch._C.f()")
+
+
+def test_autograd_grad_can_be_told_from_backward() -> None:
+    x, seen = torch.ones(1, requires_grad=True), []
+    y = x + 1
+    y.register_hook(lambda _: seen.append(accumulates_all_gradients()))
+    torch.autograd.grad(y, x)
+    y.backward()
+    assert seen == [False, True]
+
+
+def test_version_counters_and_member_tables_show_changes_to_a_module() -> None:
+    model = nn.Linear(1, 1)
+    tables, (before,) = member_tables(model), versions([model.weight])
+    nn.init.ones_(model.weight)
+    model.extra = nn.ReLU()
+    assert versions([model.weight]) == [before + 1]
+    assert [name for table in tables for name in table] == ["weight", "bias", "extra"]
