@@ -37,6 +37,8 @@ x-ftkit: &ftkit
     # keeps it in etcd, where whoever can read etcd can read it. To choose one: export FTKIT_TOKEN=$(openssl rand -hex 16)
     FTKIT_TOKEN: ${FTKIT_TOKEN:-}
     FTKIT_MIN_REPLICAS: "1"
+    # The first step waits up to a minute for all three trainers. Later steps need only FTKIT_MIN_REPLICAS.
+    FTKIT_EXPECTED_REPLICAS: "3"
     OMP_NUM_THREADS: "1"
     # FTKIT_BIND is left out: since etcd is not on loopback, a member listens on, and advertises, the address of the
     # interface that leads to etcd, which is the container's own.

@@ -28,6 +28,7 @@ docs/sharding
 docs/gpus
 docs/local-training
 docs/loops
+docs/changing-models
 docs/options
 ```
 ```{toctree}

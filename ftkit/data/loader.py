@@ -272,7 +272,7 @@ class DataLoader:
 
     def _per_batch(self) -> int:
         """Return how many samples all replicas take in a step."""
-        replicas = len(self._engine.step_members()) or self._manager.settings.planned_replicas
+        replicas = len(self._engine.step_members()) or self._manager.planned_replicas()
         takes = self._cursor.takes if isinstance(self._cursor, Cursor) else self._group_takes
         return self._global_batch_size or takes * replicas
 

@@ -50,7 +50,7 @@ class _Place:
 
 def planned_world_size(manager: Manager) -> int:
     """Return the number of processes for which the job is planned."""
-    return manager.settings.planned_replicas * manager.settings.group_world_size
+    return manager.planned_replicas() * manager.settings.group_world_size
 
 
 class Batches(LoaderProxy):

@@ -55,7 +55,7 @@ def place_of(manager: Manager) -> tuple[int, int]:
         replica, number = manager.participating_rank(), manager.num_participants()
     else:
         digits = re.search(r"[-_](\d+)$", manager.replica_id)
-        replica, number = int(digits[1]) if digits else 0, manager.settings.planned_replicas
+        replica, number = int(digits[1]) if digits else 0, manager.planned_replicas()
     ranks = manager.settings.group_world_size
     return replica * ranks + manager.settings.group_rank, number * ranks
 

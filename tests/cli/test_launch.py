@@ -60,6 +60,19 @@ def test_a_group_is_told_what_it_is(start: Start, script: Path) -> None:
     assert run.out == ["[trainer-4] http://127.0.0.1:1 llm trainer-4 2 1 None"]
 
 
+@pytest.mark.parametrize(
+    ("flags", "variables", "expected"),
+    [((), {}, 2), (("--expected-replicas", 5), {}, 5), ((), {"FTKIT_EXPECTED_REPLICAS": "4"}, 4)],
+)
+def test_launch_expects_its_own_groups_unless_the_user_gives_a_number(
+    start, script, flags, variables, expected
+):
+    write(script, "print(os.environ['FTKIT_EXPECTED_REPLICAS'])")
+    run = start("launch", "--groups", 2, *NO_ETCD, *flags, "--", script, env=variables)
+    assert run.wait() == 0
+    assert sorted(run.out) == [f"[trainer-{i}] {expected}" for i in range(2)]
+
+
 def test_a_group_keeps_its_number_over_restarts(start: Start, script: Path, tmp_path: Path) -> None:
     """A script chooses its files and seeds by it."""
     write(
