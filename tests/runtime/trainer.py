@@ -136,7 +136,11 @@ def main() -> None:
         dist.init_process_group("gloo")
     manager.on_event(lambda e: say(event=e.kind, at=e.monotonic, epoch=e.epoch, step=e.step, detail=e.detail))
     net = (
-        model if args.plain else ftkit.DistributedDataParallel(manager, model, should_quantize=args.quantize)
+        model
+        if args.plain
+        else ftkit.DistributedDataParallel(
+            manager, model, should_quantize=args.quantize, broadcast_buffers=False
+        )
     )
     if args.plain:
         engine_of(manager).declare_model(model)
