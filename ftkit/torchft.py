@@ -1,11 +1,11 @@
-"""The names and arguments of torchft, for a script that was written for it.
+"""Offer torchft's names and arguments to scripts that were written for torchft.
 
     from ftkit.torchft import DistributedDataParallel, DistributedSampler, Manager, Optimizer
     from ftkit.torchft import PGTransport, ProcessGroupGloo, ProcessGroupNCCL
 
-Only what differs from ftkit is said here, in its own words; docs/torchft.md compares both name by name. All
-of torchft's modules are this one, also under their own names (`from ftkit.torchft.local_sgd import DiLoCo`),
-and what has no counterpart says so when it is used.
+This module defines only what differs from ftkit; docs/torchft.md compares the two name by name. It also
+stands in for torchft's submodules, as in `from ftkit.torchft.local_sgd import DiLoCo`. A name that has no
+counterpart can be imported, but raises an error when it is called.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-ProcessGroupBabyGloo = ProcessGroupGloo  # a group can be aborted here, and needs no process of its own
+ProcessGroupBabyGloo = ProcessGroupGloo  # ftkit can abort a group without a subprocess.
 ProcessGroupBabyNCCL = ProcessGroupNCCL
 
 _MODULES = (
@@ -74,7 +74,7 @@ _MODULES = (
     "utils",
     "work",
 )
-"""Those of torchft from which scripts import."""
+"""The submodules of torchft from which scripts import."""
 
 sys.modules.update({f"{__name__}.{module}": sys.modules[__name__] for module in _MODULES})
 
@@ -87,27 +87,27 @@ _NAMES = {
     "hostname": "advertise",
     "checkpoint_transport": "transport",
 }
-"""Arguments of torchft's manager that have another name here."""
+"""The arguments of torchft's manager that have a different name in ftkit."""
 
 _NOT_NEEDED = {
     "use_async_quorum": "no step asks a server for a quorum",
     "connect_timeout": "`timeout` covers it",
-    "port": "ports are found",
-    "heartbeat_interval": "a dead process is noticed at once, a lost machine after `lease_ttl`",
+    "port": "free ports are chosen automatically",
+    "heartbeat_interval": "a dead process is detected immediately, and a lost machine after `lease_ttl`",
     "quorum_retries": "`quorum_timeout` covers them",
 }
-"""Those that nothing here depends on, with the reason."""
+"""The arguments that ftkit does not need, each with the reason."""
 
-_MESH = "replicas are no dimension of a mesh: shard over the ranks of a group, then call `ftkit.replicate`"
+_MESH = "replicas are not a mesh dimension; shard over the ranks of a group, then call `ftkit.replicate`"
 _LIGHTHOUSE = "there is no lighthouse: replicas find each other through etcd (FTKIT_ETCD)"
 
-_WRAPPERS = "`Manager` takes a process group as it is, and never lets its errors out"
+_WRAPPERS = "`Manager` accepts a plain process group and catches its errors"
 
 _MISSING = {
     "CheckpointTransport": "derive a transport of your own from `transport.Transport`",
     "ErrorSwallowingProcessGroupWrapper": _WRAPPERS,
-    "ExceptionWithTraceback": "errors are raised where they belong, or logged",
-    "FakeProcessGroupWrapper": "for tests of one process there is `Manager(alone=True)`",
+    "ExceptionWithTraceback": "errors are raised or logged directly",
+    "FakeProcessGroupWrapper": "for single-process tests, use `Manager(alone=True)`",
     "LighthouseClient": _LIGHTHOUSE,
     "LighthouseServer": _LIGHTHOUSE,
     "ManagedDeviceMesh": _MESH,
@@ -115,13 +115,13 @@ _MISSING = {
     "ManagedWork": "`Manager.allreduce` returns a work with `wait()` and `get_future()`",
     "ParameterServer": "there is no parameter server; `DiLoCo` needs little bandwidth, too",
     "ProcessGroupBabyXCCL": "XPUs are not supported",
-    "ProcessGroupDummy": "for tests of one process there is `Manager(alone=True)`",
+    "ProcessGroupDummy": "for single-process tests, use `Manager(alone=True)`",
     "ProcessGroupWrapper": _WRAPPERS,
     "ProcessGroupXCCL": "XPUs are not supported",
     "PureDistributedDataParallel": "use DistributedDataParallel, or `ftkit.replicate`",
     "ft_init_device_mesh": _MESH,
 }
-"""Names that can be imported, but not used, and what to do instead."""
+"""The names that can be imported but not used, each with its alternative."""
 
 
 def __getattr__(name: str) -> Any:
@@ -135,17 +135,17 @@ def __getattr__(name: str) -> Any:
 
 
 class WorldSizeMode(enum.Enum):
-    """Whether all replicas train that are there, or `min_replica_size` of them while the others wait."""
+    """Whether all available replicas train, or only `min_replica_size` while the rest wait as spares."""
 
     DYNAMIC = 0
     FIXED_WITH_SPARES = 1
 
 
 class Manager(ours.Manager):
-    """ftkit's manager, which takes the arguments of torchft's as well."""
+    """A version of ftkit's manager that also accepts torchft's arguments."""
 
     def __init__(self, *first: Any, **given: Any) -> None:
-        """Translate what has another name, and say what is not needed."""
+        """Translate renamed arguments, and log the arguments that are not needed."""
         if given.pop("lighthouse_addr", None):
             raise ConfigError(f"lighthouse_addr: {_LIGHTHOUSE}")
         for name in _NOT_NEEDED.keys() & given.keys():
@@ -156,7 +156,7 @@ class Manager(ours.Manager):
         if getattr(mode, "name", mode) == WorldSizeMode.FIXED_WITH_SPARES.name:
             settings["max_replicas"] = first[3] if len(first) > 3 else settings["min_replicas"]
         super().__init__(*first, **settings)
-        self._engine.replaces_device_group = True  # torchft's scripts pass NCCL to local training, too
+        self._engine.replaces_device_group = True  # torchft scripts also pass NCCL to DiLoCo.
 
     def allreduce(
         self,
@@ -166,34 +166,34 @@ class Manager(ours.Manager):
         *,
         average: bool = True,
     ) -> Collective:
-        """Average a tensor over the replicas, or sum it up."""
+        """Average or sum a tensor over the replicas."""
         if reduce_op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
-            raise ConfigError(f"allreduce averages or sums up; {reduce_op} is not possible")
+            raise ConfigError(f"allreduce supports only AVG and SUM, but got {reduce_op}")
         return super().allreduce(tensor, should_quantize, average=average and reduce_op == dist.ReduceOp.AVG)
 
     def start_quorum(self, *_: object, **__: object) -> int:
-        """Begin a step; a replica always heals before, so that nothing is left to be chosen."""
+        """Begin a step; torchft's options have no effect, because a replica always heals first."""
         return self.start_step()
 
     def wait_quorum(self) -> None:
-        """Do nothing: a step that has begun has its members."""
+        """Return immediately, because the quorum is already formed when a step has begun."""
 
     def should_commit(self, timeout: object = None) -> bool:
-        """Vote, within the manager's own `timeout`."""
+        """Vote on the step; the manager's `timeout` applies instead of the argument."""
         return super().should_commit()
 
     def set_state_dict_fns(self, load_state_dict: Load, state_dict: Save) -> None:
-        """Add a part to the state that a joiner receives."""
+        """Add a part to the state that a joining replica receives."""
         name = "set_state_dict_fns" if "user" in self._engine.state.names else "user"
         self.register_state_dict_fn(name, load_state_dict, state_dict)
 
     def shutdown(self, wait: bool = True) -> None:
-        """Leave the job in order."""
+        """Leave the job gracefully."""
         super().shutdown()
 
 
 class Optimizer(optimizer.Optimizer):
-    """ftkit's, which has torchft's name for what it wraps."""
+    """A version of ftkit's optimizer wrapper that also has torchft's attribute `optim`."""
 
     @property
     def optim(self) -> torch.optim.Optimizer:
@@ -205,7 +205,7 @@ OptimizerWrapper = Optimizer
 
 
 class DistributedDataParallel(ddp.DistributedDataParallel):
-    """ftkit's; as with torchft, a step need not use all parameters."""
+    """A version of ftkit's wrapper that allows unused parameters by default, as torchft does."""
 
     def __init__(self, manager: ours.Manager, module: torch.nn.Module, **options: Any) -> None:
         """Wrap a module."""
@@ -213,9 +213,9 @@ class DistributedDataParallel(ddp.DistributedDataParallel):
 
 
 class DistributedSampler(TorchSampler[Any]):
-    """torch's sampler over all ranks of as many replica groups as there can be.
+    """A torch sampler that splits the data over all ranks of the maximum number of replica groups.
 
-    The samples of a group that is away are not trained on. `ftkit.DataLoader` trains on each once.
+    The samples of an absent group are skipped. `ftkit.DataLoader` reassigns them instead.
     """
 
     def __init__(
@@ -233,7 +233,7 @@ class DistributedSampler(TorchSampler[Any]):
         ranks = dist.get_world_size() if num_replicas is None else num_replicas
         if group is None:
             raise ConfigError("DistributedSampler needs replica_rank, the number of this replica group")
-        logger.info("samples of replica groups that are away are left out; ftkit.DataLoader deals them out")
+        logger.info("samples of absent replica groups are skipped; ftkit.DataLoader reassigns them")
         super().__init__(
             dataset,
             num_replicas=ranks * num_replica_groups,
@@ -242,14 +242,14 @@ class DistributedSampler(TorchSampler[Any]):
         )
 
 
-def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: N802  # a class in torchft
-    """Say that a joiner receives the state over HTTP: from all others, in chunks, within `heal_timeout`."""
+def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: N802  # It is a class in torchft.
+    """Select HTTP for healing: state arrives in chunks from all peers, within `heal_timeout`."""
     return "http"
 
 
-def PGTransport(pg: ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # a class in torchft
-    """Say that it does so over the process group of the gradients, if that can carry it."""
+def PGTransport(pg: ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
+    """Select the gradients' process group for healing, or HTTP if that group cannot send host tensors."""
     if pg.takes_host_tensors:
         return "pg"
-    logger.info("the state travels over HTTP, not over %s", type(pg).__name__)
+    logger.info("healing uses HTTP, because %s cannot send host tensors", type(pg).__name__)
     return "http"

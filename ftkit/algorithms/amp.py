@@ -1,7 +1,7 @@
-"""Keep the loss scale equal on all replicas.
+"""Keep the loss scale of mixed-precision training equal on all replicas.
 
-It decides when the scale may move: only with a committed step. Replicas with different scales would
-average gradients of different units.
+The scale changes only after a committed step. Replicas with different scales would average gradients that are
+multiplied by different factors.
 """
 
 from __future__ import annotations
@@ -15,19 +15,18 @@ from ftkit.manager import Manager, engine_of
 
 
 class GradScaler(torch.amp.GradScaler):
-    """torch's GradScaler whose scale is healed, and moves with committed steps only.
+    """A version of torch's GradScaler whose scale is healed and changes only after committed steps.
 
-    The infinities found in a step that was not committed may be those of a broken all-reduce, and differ
-    from replica to replica.
+    Infinities in a step that was not committed may come from a failed all-reduce and differ between replicas.
 
     Args:
         manager: the manager of this replica.
         device: the device type of the gradients.
-        name: tells several scalers of one job apart.
-        kwargs: what torch's GradScaler takes (`init_scale`, `growth_interval`, `enabled` …).
+        name: distinguishes several scalers in one job.
+        kwargs: the arguments of torch's GradScaler, such as `init_scale`, `growth_interval` and `enabled`.
 
     Raises:
-        ConfigError: the first argument is no manager, as in torch's `GradScaler("cuda")`.
+        ConfigError: the first argument is not a manager, as in torch's `GradScaler("cuda")`.
     """
 
     def __init__(
@@ -36,7 +35,7 @@ class GradScaler(torch.amp.GradScaler):
         if not callable(getattr(manager, "register_state_dict_fn", None)):
             shown = repr(manager) if isinstance(manager, str | torch.device) else type(manager).__name__
             raise ConfigError(
-                f"ftkit's GradScaler takes the manager first, and got {shown}: "
+                f"ftkit's GradScaler takes the manager first, but got {shown}: "
                 'write GradScaler(manager, "cuda")'
             )
         super().__init__(device, **kwargs)
@@ -59,7 +58,7 @@ class GradScaler(torch.amp.GradScaler):
         return self._committed or (updates.is_incomplete and updates.committed)
 
     def _forget(self) -> None:
-        """A step was given up, perhaps after its gradients were unscaled: those of the next are not yet."""
+        """Reset the per-step records after an abandoned step, whose gradients may have been unscaled."""
         self._lost = False
         if self.is_enabled() and self._scale is not None:
             super().update(self.get_scale())
@@ -69,21 +68,21 @@ class GradScaler(torch.amp.GradScaler):
             self.load_state_dict(state)
 
     def unscale_(self, optimizer: torch.optim.Optimizer) -> None:
-        """Unscale the averages: what was only accumulated is averaged first, so that all see the same."""
+        """Average any remaining gradients and then unscale them, so that all replicas see the same values."""
         self._passes.end()
         super().unscale_(optimizer)
         self._passes.updates.mark_averaged()
 
     def step(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> float | None:
-        """Let the optimizer vote, and update unless the averages hold an infinity."""
+        """Let the optimizer vote, and update the parameters unless the averages contain an infinity."""
         self._passes.end()
         result = super().step(optimizer, *args, **kwargs)
         self._lost = self._lost or not self._is_committed()
         return result
 
     def update(self, new_scale: float | torch.Tensor | None = None) -> None:
-        """Adapt the scale to what this step found; leave it alone when the step was not committed."""
+        """Adjust the scale as torch does, unless the step was not committed."""
         if (self._lost or not self._is_committed()) and self.is_enabled():
-            new_scale = self.get_scale()  # forgets what was found and keeps scale and growth count
+            new_scale = self.get_scale()  # This clears the records but keeps the scale and growth count.
         self._lost = False
         super().update(new_scale)

@@ -1,7 +1,7 @@
-"""Clip gradients by one norm: over all shards, meshes and stages of a replica group, and equal in all groups.
+"""Clip gradients by a norm that covers all shards, meshes and stages, and is equal in all replica groups.
 
-Groups hold the same averages, but may add their squares up in another order. Were each to scale by its own
-number, their weights would part in the last bit (H6).
+The groups hold the same averaged gradients, but may sum their squares in a different order. If each group
+scaled by its own result, their weights would diverge in the last bit (H6).
 """
 
 from __future__ import annotations
@@ -28,20 +28,21 @@ def clip_grad_norm_(
     error_if_nonfinite: bool = False,
     stages: DeviceMesh | None = None,
 ) -> torch.Tensor:
-    """Scale the gradients so that their norm is at most `max_norm`; return what it was.
+    """Scale the averaged gradients so that their norm is at most `max_norm`, and return the original norm.
 
-    All ranks of all groups call it between backward and `step`. In a pipeline each rank gives the parameters
-    of its own stages. If no schedule of torch's runs them, `stages` is the mesh along which they lie.
+    All ranks of all groups must call this between the backward pass and `step`. Gradients that are not
+    averaged yet are averaged first. In a pipeline, each rank passes the parameters of its own stages. If the
+    stages are not run by one of torch's schedules, pass the pipeline's mesh as `stages`.
 
     Raises:
-        RuntimeError: with `error_if_nonfinite`, the norm is no finite number; on all ranks alike.
+        RuntimeError: `error_if_nonfinite` is set and the norm is NaN or infinite; all ranks raise it.
     """
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
     pipeline = None if stages is None else stages.get_group()
     engine = engine_of(manager)
     passes = engine.passes
     for replica in passes.replicas:
-        if not (parameters and replica.parameters.isdisjoint(parameters)):  # a stage may have none to clip
+        if not (parameters and replica.parameters.isdisjoint(parameters)):  # A stage may have no parameters.
             replica.average_what_is_owed()
             pipeline = pipeline or replica.pipeline
     for wrapper in passes.updates.wrappers:
@@ -63,9 +64,9 @@ def clip_grad_norm_(
 def _group_norm(
     grads: list[torch.Tensor], norm_type: float, stages: dist.ProcessGroup | None, nothing: torch.Tensor
 ) -> torch.Tensor:
-    """Return the norm of all gradients of this group; torch's own knows one mesh at a time.
+    """Return the norm of all gradients in this group; torch's function handles only one mesh at a time.
 
-    `nothing` is that of a rank without gradients, on the device of the others.
+    `nothing` is the zero norm of a rank without gradients, on the device that the other ranks use.
     """
     by_mesh: dict[DeviceMesh | None, list[torch.Tensor]] = {}
     for grad in grads:
@@ -85,7 +86,7 @@ def _group_norm(
 
 
 def _agree(manager: Manager, own: torch.Tensor) -> torch.Tensor:
-    """Return the greatest number of all groups; the own one when the step is lost already."""
+    """Return the largest value of all groups, or this group's own value if the step is lost."""
     numbers = own.new_zeros(manager.num_participants())
     numbers[manager.participating_rank()] = own
     return numbers.max() if manager.allreduce(numbers, average=False).wait() else own

@@ -38,22 +38,23 @@ logger = logging.getLogger(__name__)
 
 
 class Scheduler(Protocol):
-    """A learning rate scheduler whose step needs no argument; each of torch's but ReduceLROnPlateau."""
+    """A learning rate scheduler whose `step` takes no argument, unlike ReduceLROnPlateau."""
 
     def step(self) -> None:
-        """Set the rates for the next step."""
+        """Set the learning rates for the next step."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the scheduler's place."""
+        """Return the scheduler's state."""
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over a scheduler's place."""
+        """Load the scheduler's state."""
 
 
 def step_schedule(scheduler: Scheduler) -> bool:
-    """Step a schedule, and say whether there was a step left: at its end, torch's OneCycleLR would raise.
+    """Step a scheduler and return True, or return False if it is a OneCycleLR that has reached its end.
 
-    How many steps a training takes depends on who is there, and is not known when the schedule is made.
+    OneCycleLR would raise an error there. The number of steps depends on how many replicas take part, so it
+    is not known when the scheduler is created.
     """
     one_cycle = torch.optim.lr_scheduler.OneCycleLR
     if isinstance(scheduler, one_cycle) and scheduler.last_epoch >= scheduler.total_steps:
@@ -176,7 +177,8 @@ class Optimizer(torch.optim.Optimizer):
     def register_scheduler(self, scheduler: Scheduler, *, every_step: bool = True) -> None:
         """Heal this scheduler's state, and step it after each committed update.
 
-        `every_step=False`: the script steps it, once in an epoch or by a metric, alike on all replicas.
+        With `every_step=False`, the script steps it, for example once per epoch, in the same way on all
+        replicas.
         """
         if every_step and isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ConfigError(
@@ -443,11 +445,11 @@ class Optimizer(torch.optim.Optimizer):
         return self.optimizer.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state of the inner optimizer, without rounding."""
+        """Load the state of the wrapped optimizer without changing the dtype of its tensors."""
         load_optimizer_state(self.optimizer, state_dict)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a group to the inner optimizer; on all replicas at the same step."""
+        """Add a group to the wrapped optimizer; all replicas must do so at the same step."""
         self.optimizer.add_param_group(param_group)
 
     def __repr__(self) -> str:

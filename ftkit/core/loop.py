@@ -1,8 +1,9 @@
-"""Know whether all members are at the same place of their scripts' loop, where that has several steps.
+"""Track whether all members are at the same position in a training loop that has several steps per round.
 
-A script may step one optimizer after the other, as for a GAN. When a step is lost, some may be in it and
-others about to begin it: then the former would go on with the next one, and average gradients of other
-parameters. So those who are not at the top of their loop go on to there by themselves.
+A script may step one optimizer after another, as in a GAN. When a step is lost, some members may be inside it
+while others are about to begin it. The former would continue with the next step and average the gradients of
+different parameters. Members that are not at the top of their loop therefore run to the top without
+committing.
 """
 
 from __future__ import annotations
@@ -11,44 +12,44 @@ from collections.abc import Sequence
 
 
 class Loop:
-    """The place of one rank."""
+    """The position of one rank in the loop."""
 
     def __init__(self) -> None:
         self.place = 0
-        """Which step is next, or under way; 0: the one at the top, where newcomers begin."""
+        """The position of the running or next step; 0 is the top, where joining replicas begin."""
         self.astray = False
-        """The others are elsewhere: up to the top, no step of this rank counts."""
+        """Whether the peers are at another position, so no step counts until this rank is at the top."""
         self.is_ahead = False
-        """Another rank of the group is still in a lost step that this one has ended: that is waited for."""
+        """Whether this rank must wait for another rank of its group that is still in a lost step."""
         self._has_begun = False
-        """Whether the step at `place` is under way, though it may be lost."""
+        """Whether the step at `place` has begun, even if it is already lost."""
         self.has_top = False
-        """Whether the script comes back to a first step; else nobody is ahead of others."""
+        """Whether the script returns to a first step; otherwise all positions are equivalent."""
 
     def begin(self) -> None:
-        """A step begins."""
+        """Record that a step begins."""
         self._has_begun = True
 
     def end(self, following: int) -> None:
-        """It ends, by a vote or without one; `following` is the place of the next."""
+        """Record that the step has ended, with or without a vote; `following` is the next position."""
         self.place, self._has_begun = following, False
         self.astray = self.astray and following > 0
 
     def greeting(self) -> list[int]:
-        """Return what to tell the members; the greatest of each number over all of them goes to `met`."""
+        """Return the numbers to send to the members; their elementwise maximum is passed to `met`."""
         position = 2 * self.place + self._has_begun if self.has_top else 0
         return [position, -position]
 
     def met(self, greetings: Sequence[int]) -> None:
-        """All members have met."""
+        """Compare the positions of all members after the rendezvous."""
         last, first = greetings
         self.astray = last != -first and (self.place > 0 or self._has_begun)
 
     def group_status(self) -> list[int]:
-        """Return what to tell the other ranks of the group, whose greatest numbers go to `apply`."""
+        """Return the numbers to send within the group; their maximum is passed to `apply_group_status`."""
         return [int(self.astray), int(self._has_begun)]
 
     def apply_group_status(self, words: Sequence[int]) -> None:
-        """Go through all steps with the others: they meet in collectives of the script's, such as FSDP's."""
+        """Run the same steps as the other ranks of the group, which share collectives such as FSDP's."""
         astray, has_begun = words
         self.astray, self.is_ahead = bool(astray), has_begun > self._has_begun

@@ -1,7 +1,6 @@
-"""End a process with a code of its own when the job refuses it for good, and know how a script has ended.
+"""Use a distinct exit code for errors that a restart cannot fix, and detect how a script has ended.
 
-An error that no script catches ends Python with 1, as any failure does, and a launcher would start the
-process again, ten times in vain.
+Python exits with code 1 after any uncaught exception, so a launcher would otherwise restart the process.
 """
 
 from __future__ import annotations
@@ -16,25 +15,25 @@ from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, ConfigError
 
 @functools.cache
 def install_exit_code() -> None:
-    """From now on, end this process with `FINAL_EXIT` for a final error that nobody catches."""
+    """Make this process exit with `FINAL_EXIT` after an uncaught error that a restart cannot fix."""
     report = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if isinstance(error, FINAL_ERRORS) and not isinstance(error, ConfigError):
-            report(kind, error.with_traceback(None), None)  # no line of the script is to blame
+            report(kind, error.with_traceback(None), None)  # The script has not caused this error.
         else:
             report(kind, error, trace)
         if isinstance(error, FINAL_ERRORS):
-            raise SystemExit(FINAL_EXIT)  # what Python then ends with, instead of 1
+            raise SystemExit(FINAL_EXIT)  # This replaces the exit code 1.
 
     sys.excepthook = hook
 
 
 def running_script() -> FrameType | None:
-    """Return the frame of this process's script or module (`python -m`), in which it begins and ends.
+    """Return the top-level frame of the script or module (`python -m`) that this process runs.
 
-    None where there is no file: in an interactive session, and for a line (`python -c`); and on any
-    thread but the main one, since to ask Python for the frames of others may stop all of them for ever.
+    Return None if there is no file, as in an interactive session or with `python -c`. Also return None on any
+    thread but the main one, because inspecting the frames of other threads can deadlock the interpreter.
     """
     program = vars(sys.modules["__main__"])
     frame: FrameType | None = sys._getframe()
@@ -47,14 +46,15 @@ def running_script() -> FrameType | None:
 
 
 def has_run_to_its_end(script: FrameType | None) -> bool | None:
-    """Say, while the process ends, whether its script has come to its last line.
+    """Return, during interpreter shutdown, whether the script has reached its last line.
 
-    None: it has called `sys.exit`, or nobody knows. `script` is what `running_script` has returned before.
+    Return None if the script has called `sys.exit` or if the answer is unknown. `script` is an earlier result
+    of `running_script`.
     """
-    if getattr(sys, "last_value", None) is not None:  # Python keeps the error that has ended the script
+    if getattr(sys, "last_value", None) is not None:  # Python stores an uncaught exception there.
         return False
     if script is None:
         return None
-    # Where an exception has ended a frame, `SystemExit` too, its last instruction was another one.
+    # If an exception, including `SystemExit`, has ended a frame, its last instruction is not a return.
     last = dis.opname[script.f_code.co_code[script.f_lasti]]
     return True if last.startswith("RETURN_") else None

@@ -1,7 +1,7 @@
-"""Create an optimizer's state before its first step, and load one without losing a bit.
+"""Inspect optimizers, create their state before the first step, and load state without rounding it.
 
-A joiner's optimizer is empty: with its state created first, the peers' state can be received straight
-into it, and no second copy is ever needed. It knows optimizers; it does not know managers or transports.
+The optimizer of a joining replica is empty. If its state is created first, the peers' state can be received
+in place, without a second copy.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 
 def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
-    """Say whether each step evaluates the loss again (LBFGS), so that there is no one gradient to average."""
+    """Return whether `step` requires a closure that reevaluates the loss, as LBFGS does."""
     parameter = inspect.signature(optimizer.step).parameters.get("closure")
     return parameter is not None and parameter.default is inspect.Parameter.empty
 
@@ -65,12 +65,11 @@ def prepare_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
 
 
 def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
-    """Create the state of every parameter that has none, as it is before a first step.
+    """Create the initial state of every parameter that has none.
 
-    Parameters, gradients, learning rates, hooks and existing state stay exactly as they are: a stand-in
-    for one parameter at a time makes a step on a gradient of zeros, so that the peak of extra memory is
-    twice the largest parameter. SGD with `dampening` is left alone: with it, "no momentum yet" and a
-    momentum of zero are not the same.
+    Parameters, gradients, learning rates, hooks and existing state do not change. A copy of one parameter at
+    a time makes a step with a zero gradient, so the extra memory peaks at twice the largest parameter. SGD
+    with `dampening` is skipped, because it treats a missing momentum differently from a zero one.
     """
     if needs_closure(optimizer):
         raise ConfigError(
@@ -101,8 +100,8 @@ def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
 def _first_state(
     optimizer: torch.optim.Optimizer, group: dict[str, Any], parameter: torch.Tensor
 ) -> dict[str, Any]:
-    """Let a stand-in make one step and return the state it got, set back to before that step."""
-    # A copy, not zeros: some optimizers keep a master copy of the parameter in their state.
+    """Step a copy of the parameter, and return its state with the counters reset."""
+    # The values are copied, because some optimizers keep a master copy of the parameter in their state.
     stand_in = torch.nn.Parameter(parameter.detach().clone())
     stand_in.grad = torch.zeros_like(stand_in)
     if isinstance(optimizer, torch.optim.SparseAdam):
@@ -111,10 +110,10 @@ def _first_state(
     # Schedule-free optimizers and others count their steps in the groups, also in the empty ones.
     before = [dict(each) for each in optimizer.param_groups]
     if group.get("weight_decay") is not None:
-        group["weight_decay"] = 0.0  # L2 decay would enter the moments
+        group["weight_decay"] = 0.0  # L2 decay would change the moments.
     try:
         with torch.no_grad():
-            # The bare function: neither hooks nor schedulers' counters shall see this step.
+            # The unwrapped function bypasses step hooks and the schedulers' counters.
             inspect.unwrap(type(optimizer).step)(optimizer)
     except Exception as e:
         raise ConfigError(
@@ -140,24 +139,24 @@ def _set(state: dict[str, Any], key: str, value: Any) -> None:
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
-    """Load a state dict and keep each state tensor's dtype.
+    """Load a state dict and keep the dtype of each state tensor.
 
-    torch casts floating-point state to the dtype of its parameter, which would round the float32 moments
-    of a bfloat16 model: the member that loads would no longer have the bits of its source. Of whole tensors
-    that belong to a sharded parameter, as in the checkpoint of one process, each rank takes its part.
+    torch casts floating-point state to the dtype of its parameter. That would round the float32 moments of a
+    bfloat16 model, and the receiving replica would diverge from its source. If a sharded parameter gets an
+    unsharded tensor, as from a single-process checkpoint, each rank takes its shard.
     """
     if not {"state", "param_groups"} <= state_dict.keys():  # The optimizer has a layout of its own.
         optimizer.load_state_dict(state_dict)
         return
     order = parameters_of(optimizer)
     ids = [i for group in state_dict["param_groups"] for i in group["params"]]
-    states = dict(state_dict["state"])  # an optimizer may keep something for no parameter
+    states = dict(state_dict["state"])  # Some entries may not belong to a parameter.
     states |= {
         i: {key: _part(value, parameter) for key, value in state_dict["state"][i].items()}
-        for parameter, i in zip(order, ids, strict=False)  # torch says it if there are others
+        for parameter, i in zip(order, ids, strict=False)  # torch reports a mismatch below.
         if i in state_dict["state"]
     }
-    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():  # torch 2.16 warns without
+    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():  # torch 2.16 warns otherwise.
         optimizer.load_state_dict({**state_dict, "state": states})
     for parameter, i in zip(order, ids, strict=True):
         given = states.get(i, {})
@@ -173,7 +172,7 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
 
 
 def _part(value: Any, parameter: torch.Tensor) -> Any:
-    """Return this rank's part of a tensor that is as large as the whole of a sharded parameter."""
+    """Return this rank's shard of `value` if it is the unsharded state of a sharded parameter."""
     if not isinstance(parameter, DTensor) or not isinstance(value, torch.Tensor):
         return value
     if isinstance(value, DTensor) or value.shape != parameter.shape:
@@ -182,7 +181,7 @@ def _part(value: Any, parameter: torch.Tensor) -> Any:
 
 
 class ScheduleBefore:
-    """A schedule of learning rates as it is now, to go back to when the step it follows has failed."""
+    """A snapshot of a scheduler, which is restored if the scheduler advances after a failed step."""
 
     def __init__(self, schedule: Any) -> None:
         self._schedule = schedule
@@ -191,7 +190,7 @@ class ScheduleBefore:
         self._groups = [{name: value for name, value in g.items() if name != "params"} for g in groups]
 
     def restore(self) -> None:
-        """Undo its steps since then, and what they did to the optimizer."""
+        """Restore the scheduler and the settings of the optimizer's parameter groups."""
         self._schedule.load_state_dict(self._state)
         for group, before in zip(self._schedule.optimizer.param_groups, self._groups, strict=True):
             group.update(before)

@@ -1,7 +1,7 @@
-"""What is known of the backward passes of the running step, from the wrappers of the models.
+"""Record the forward and backward passes of the running step, as the model wrappers report them.
 
-A script may catch an exception wherever it was raised, and go on with its next batch. Only the passes that
-have ended tell whether the gradient of a batch is there.
+A script may catch an exception at any point and continue with its next batch. The gradient of a batch exists
+only if its backward pass has completed.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from ftkit.runtime.updates import Updates
 
 
 class Replica(Protocol):
-    """What averages the gradients of some parameters during the backward pass."""
+    """A wrapper that averages the gradients of some parameters during the backward pass."""
 
     parameters: Set[torch.Tensor]
     num_shards: int
-    """Over how many ranks of its group FSDP divides it; each of them computes with samples of its own."""
+    """The number of ranks over which FSDP shards the model; each rank processes its own samples."""
     pipeline: torch.distributed.ProcessGroup | None
-    """The ranks over which its stages lie, once a schedule has run them."""
+    """The process group of the pipeline stages, known once a schedule has run them."""
     came: int | None
-    """The number of the last backward pass that has come through what is wrapped."""
+    """The id of the last backward pass that went through the wrapped model."""
 
     def average_what_is_owed(self) -> None:
-        """Average what was only accumulated in this step."""
+        """Average the gradients that were accumulated in this step without being averaged."""
 
     def state_dict(self) -> object:
         """Return what the replicas have agreed on about the model, for a replica that joins."""
 
     def remove(self) -> None:
-        """Do so no longer."""
+        """Remove the hooks and stop averaging."""
 
 
 class Passes:
@@ -44,17 +44,17 @@ class Passes:
     """
 
     def __init__(self) -> None:
-        """Nobody tells anything yet."""
+        """Create a record without any wrappers."""
         self.step = 0
-        """Numbers the steps that were begun here, so that what is noted of one is not taken for the next."""
+        """A counter of the steps begun on this rank, which tells the records of different steps apart."""
         self.watched = False
-        """Whether a model is wrapped, and so tells of its passes."""
+        """Whether a wrapped model reports its passes."""
         self.shares_scale = False
-        """Whether ftkit's GradScaler keeps the loss scale equal on all replicas, or the user knows of it."""
+        """Whether ftkit's GradScaler keeps the loss scales equal, or the user has been warned."""
         self._ends: list[Callable[[], None]] = []
-        """What wrappers and optimizers do when no pass follows in a step; it may be called again."""
+        """The callbacks that run after the last backward pass of a step; they may run repeatedly."""
         self._drops: list[Callable[[], None]] = []
-        """What loaders do when the script drops gradients that it has computed in the running step."""
+        """The callbacks that run when the script discards gradients of the running step."""
         self.replicas: list[Replica] = []
         self._received: tuple[int, Sequence[object]] = (0, ())
         """The value of `step` at the last heal, and the `state_dict` of each of the source's wrappers."""
@@ -63,30 +63,30 @@ class Passes:
         self.begin()
 
     def begin(self) -> None:
-        """A step begins."""
+        """Reset the record for a new step."""
         self.step += 1
         self.num_forwards = 0
-        """How many forward passes of training have begun; 0 where the script calls parts of the model."""
+        """The number of training forward passes; it stays 0 if the script calls only submodules."""
         self.num_ended = 0
-        """How many forward passes have been followed by a whole backward pass."""
+        """The number of forward passes whose backward pass has completed."""
         self.num_begun = 0
-        """How many have been followed by one at all."""
+        """The number of forward passes whose backward pass has begun."""
         self.by_hand = False
-        """Whether the script itself accumulates: the pass that was begun last is within `no_sync()`."""
+        """Whether the script accumulates gradients itself, with the latest pass inside `no_sync()`."""
         self.more_follow = False
-        """Whether the batch at hand is not the last of its step: its gradient is not averaged yet."""
+        """Whether more batches follow in this step, so that the gradients are not averaged yet."""
         self.stands_in = False
-        """Whether the batch at hand has no sample that counts: there were fewer than ranks."""
+        """Whether the current batch is a filler, because there were fewer samples than ranks."""
         self.gathered = (0, 0)
-        """How many rows the last `all_gather` of the step has brought, and where the own ones begin."""
+        """The number of rows in the last `all_gather` result, and the offset of this replica's rows."""
         self.dropped = False
         """Whether the script has dropped gradients that it had computed in this step."""
         self.by_script = 0.0
-        """How many numbers the script averages by itself; infinite if it sees to the gradients."""
+        """The number of elements that the script has averaged; infinite if it averages all gradients."""
         self.taken = 0
-        """Stands for the places to which the step brings the data; equal on all members."""
+        """A hash of the data positions after this step, which must be equal on all members."""
         self.computes = True
-        """Whether there are gradients: a step may be made for its vote alone."""
+        """Whether the step computes gradients; some steps consist only of a vote."""
 
     def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
         """Register a wrapped model and its `on_end` callback, replacing wrappers of the same parameters."""
@@ -162,19 +162,19 @@ class Passes:
         self.by_script = num_elements
 
     def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
-        """Say whether a backward pass comes through another wrapped model that shares the parameter."""
+        """Return whether a backward pass goes through another wrapped model that shares the parameter."""
         return replica.came != number and any(
             other.came == number and parameter in other.parameters for other in self.replicas
         )
 
     def drop(self) -> None:
-        """The script drops its gradients."""
+        """Record that the script has discarded its gradients."""
         if self.num_ended and not self.dropped:
             self.dropped = True
             for drop in self._drops:
                 drop()
 
     def end(self) -> None:
-        """No backward pass follows in this step: average what has not been."""
+        """Average the remaining gradients, because no further backward pass follows in this step."""
         for end in self._ends:
             end()

@@ -1,7 +1,7 @@
-"""Know after which vote a replica may join, where a script has several optimizers, as for a GAN.
+"""Determine after which votes a replica may join a loop in which several optimizers take turns, as in a GAN.
 
-A replica that joins begins its loop at the top, with the first of them. Would the others go on with the
-second one then, they would average gradients of different parameters.
+A joining replica starts at the top of the loop, with the first optimizer. If its peers continued with the
+second optimizer, the replicas would average the gradients of different parameters.
 """
 
 from __future__ import annotations
@@ -9,35 +9,38 @@ from __future__ import annotations
 from weakref import WeakSet
 
 PATIENCE = 100
-"""After so many votes anyone may join: the script may never come back to its first optimizer."""
+"""After this many votes a replica may join anyway, because the script may never return to the top."""
 ALONE = 20
-"""The same while no other optimizer has made a step: the script may train one model first, then another."""
+"""The same limit while only one optimizer has stepped; a script may train two models in succession."""
 RECENT = 64
-"""A step after which the loop has gone on within so many votes is not its end: some rounds have one more."""
+"""A step does not count as the end of a round if the round continued after it within this many votes.
+
+Some scripts add an extra step to only some of their rounds.
+"""
 
 
 class Turns:
-    """Which optimizer steps after which; a script shows it by what it does."""
+    """The order in which the optimizers step, as observed from the script."""
 
     def __init__(self) -> None:
         self.following = 0
-        """The place in the loop of the step after the vote at hand; 0: its top, where others may join."""
+        """The position in the loop of the step after the current vote; replicas may join at position 0."""
         self._knows_top = False
-        """Whether the first optimizer has ever taken over from another one."""
+        """Whether the first optimizer has ever stepped after another one."""
         self.optimizers: WeakSet[object] = WeakSet()
-        """Those that the script has; it may have made one in place of another."""
+        """The optimizers that cast votes; one that the script has discarded drops out."""
         self._first = 0
         self._place = (0, 0)
-        """Who steps, and how many times in a row."""
+        """The id of the optimizer that is stepping, and the number of its consecutive steps."""
         self._ends: dict[tuple[int, int], bool] = {}
-        """Whether the first optimizer has taken over after such a step, when that was made last."""
+        """For each place, whether the first optimizer stepped next the last time that it occurred."""
         self._goes_on: dict[tuple[int, int], int] = {}
-        """At which vote the loop has last gone on after it."""
+        """For each place, the number of the last vote with which the round continued after it."""
         self._num_votes = self._waits = 0
 
     @property
     def has_top(self) -> bool:
-        """Whether the script comes back to its first optimizer; for a while that is taken for granted."""
+        """Whether the script returns to its first optimizer; this is assumed during the first votes."""
         return len(self.optimizers) > 1 and (self._knows_top or self._num_votes < ALONE)
 
     def merge(self, optimizer: object) -> None:
@@ -47,7 +50,7 @@ class Turns:
             self.following = 0
 
     def take(self, optimizer: object) -> None:
-        """The vote at hand is on a step of this optimizer."""
+        """Record that the current vote is on a step of this optimizer."""
         if len(self.optimizers) < 2:
             return
         number, (before, times) = id(optimizer), self._place

@@ -29,7 +29,7 @@ def world(tmp_path_factory: pytest.TempPathFactory, etcd_url: str) -> Iterator[W
 def test_the_norm_is_that_of_one_process(
     world: World, shard: Callable[..., Any], shares: int, norm_type: float
 ) -> None:
-    """torch's own refuses gradients on several meshes."""
+    """torch's function refuses gradients on several meshes."""
     for norm, gradients in world.run(clip_cases.clip, shard, shares, norm_type):
         assert norm < 1e-6
         assert gradients < 1e-6
@@ -42,13 +42,13 @@ def test_the_stages_of_a_pipeline_have_one_norm(world: World) -> None:
 
 @pytest.mark.parametrize(("bug", "numbers"), [(cases.no_bug, 1), (clip_cases.each_group_has_its_own_norm, 2)])
 @pytest.mark.slow
-def test_groups_that_add_up_differently_clip_by_one_number(
+def test_groups_that_sum_in_different_orders_clip_by_the_same_norm(
     world: World, bug: Callable[..., None], numbers: int
 ) -> None:
-    """H6: else their weights part in the last bit, and each heal finds another model."""
+    """H6: otherwise their weights diverge in the last bit."""
     assert len(set(world.run(cases.planted, bug, clip_cases.norms_that_part))) == numbers
 
 
 @pytest.mark.slow
-def test_what_is_clipped_is_averaged_first_and_nothing_else_is(world: World) -> None:
+def test_clipping_averages_only_the_clipped_model_first(world: World) -> None:
     assert world.run(clip_cases.clip_in_the_middle) == [[1.5, -0.5]] * 4

@@ -1,4 +1,4 @@
-"""What a loop that is not ours needs to know of the step: hooks, and how many batches there are."""
+"""A framework's loop can follow the steps through hooks and the loader's length."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import ftkit
 from .conftest import DEADLINE_S, Replicas
 
 
-def test_hooks_are_told_the_step_if_they_ask(replicas: Replicas) -> None:
-    both_compute = threading.Barrier(2)  # else one would fail the step that the other has just begun again
+def test_hooks_with_a_parameter_receive_the_step(replicas: Replicas) -> None:
+    both_compute = threading.Barrier(2)  # Without it, one replica could fail the repeated step.
 
     def train(manager: ftkit.Manager, i: int) -> dict[str, list[Any]]:
         told: dict[str, list[Any]] = {name: [] for name in ("commit", "abort", "vote", "heal", "untold")}
@@ -26,7 +26,7 @@ def test_hooks_are_told_the_step_if_they_ask(replicas: Replicas) -> None:
             "value", lambda state: None, lambda: {"value": value, "layer": layer.state_dict()}
         )
         loader = ftkit.DataLoader(manager, [0.0] * 10, 2, epochs=2)
-        assert len(loader) == 5  # as many replicas as there must be
+        assert len(loader) == 5  # The length assumes min_replicas.
         optimizer = ftkit.Optimizer(manager, torch.optim.SGD(layer.parameters()))
         failed = False
         for _ in loader:
@@ -36,7 +36,7 @@ def test_hooks_are_told_the_step_if_they_ask(replicas: Replicas) -> None:
                 manager.report_error(RuntimeError("once"))
             optimizer.step()
         assert len(loader) == 5
-        assert value.item() == 0  # the first member's, received in place
+        assert value.item() == 0  # The first member's value was received in place.
         return told
 
     first, second = replicas(2, train)

@@ -1,4 +1,4 @@
-"""Loops that a user may well write, and that let replicas part, or dropped gradients."""
+"""Unusual but plausible loops neither make replicas diverge nor lose gradients."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_gradient_that_comes_in_parts_is_averaged_whole() -> None:
 
 
 def test_each_of_two_backward_passes_over_one_forward_averages(caplog: pytest.LogCaptureFixture) -> None:
-    """The second one was taken for one that does not come through the wrapped model."""
+    """The second pass must not be mistaken for one that bypasses the wrapped model."""
     with ftkit.Manager(alone=True) as manager:
         wrapped = ftkit.DistributedDataParallel(manager, nn.Linear(2, 2))
         out = wrapped(torch.ones(1, 2))
@@ -72,7 +72,7 @@ def test_after_one_backward_pass_no_optimizer_uses_the_gradients_of_a_lost_step(
             assert committed == [not is_lost] * 2
 
 
-def test_a_lost_step_costs_one_where_nobody_tells_that_another_has_begun() -> None:
+def test_a_lost_step_costs_one_step_if_the_script_never_begins_steps() -> None:
     """The model is not wrapped, and its own `zero_grad` is called."""
     with ftkit.Manager(alone=True) as manager:
         model = nn.Linear(2, 2)
@@ -103,8 +103,8 @@ def test_a_model_that_is_frozen_for_a_while_may_be_one_with_unused_parameters() 
         assert optimizer.committed
 
 
-def test_who_averages_a_loss_for_its_log_has_not_averaged_the_gradients(replicas: Replicas) -> None:
-    """Each replica would have trained what is not wrapped by its own gradient."""
+def test_averaging_a_loss_does_not_count_as_averaging_the_gradients(replicas: Replicas) -> None:
+    """Otherwise each replica would update the unwrapped parameters with its own gradients."""
 
     def train(manager: ftkit.Manager, i: int) -> list[float]:
         model = nn.Linear(3, 1, bias=False)

@@ -52,7 +52,7 @@ def test_nothing_moves_unless_the_step_is_committed() -> None:
     assert not torch.equal(before["weight"], module.weight)
 
 
-def test_it_steps_as_the_inner_one_would() -> None:
+def test_it_steps_like_the_wrapped_optimizer() -> None:
     _, module, optimizer = build()
     other = copy.deepcopy(module)
     plain = optim.AdamW(other.parameters(), lr=0.1)
@@ -80,7 +80,7 @@ def test_a_closure_is_called_once_and_its_loss_returned() -> None:
     assert manager.step == 1
 
 
-def test_schedulers_may_be_built_on_either() -> None:
+def test_schedulers_may_be_built_on_the_wrapper_or_the_wrapped_optimizer() -> None:
     _, module, optimizer = build()
     outer = optim.lr_scheduler.OneCycleLR(optimizer, 0.3, total_steps=20)
     inner = optim.lr_scheduler.LambdaLR(optimizer.optimizer, lambda n: 0.9**n)
@@ -116,7 +116,7 @@ def test_schedulers_are_part_of_the_state_that_heals() -> None:
     assert schedulers[1].last_epoch == 3
 
 
-def test_a_schedule_that_ends_too_early_ends_no_training(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_schedule_that_ends_too_early_does_not_stop_training(caplog: pytest.LogCaptureFixture) -> None:
     """When replicas are lost, the others make more steps than were planned."""
     _, module, steps = build()
     steps.register_scheduler(optim.lr_scheduler.OneCycleLR(steps, max_lr=0.1, total_steps=20))
@@ -137,8 +137,8 @@ def test_a_scheduler_that_follows_a_metric_is_refused() -> None:
         optimizer.register_scheduler(optim.lr_scheduler.ReduceLROnPlateau(optimizer.optimizer))  # type: ignore[arg-type]
 
 
-def test_a_scheduler_that_the_script_steps_itself_is_healed_all_the_same() -> None:
-    """One that goes on once in an epoch, or by a metric: a replica that joins must know how far it is."""
+def test_a_scheduler_that_the_script_steps_itself_is_still_healed() -> None:
+    """A joining replica needs the state of a scheduler that follows epochs or a metric, too."""
     world = World(1)
     (source,) = world.members
     joiner = ScriptedManager(world)
@@ -173,7 +173,7 @@ def test_an_update_that_fails_half_way_is_reported_so_that_the_member_heals() ->
     assert not optimizer.committed
 
 
-def test_an_interrupt_during_the_update_is_passed_on_as_it_is() -> None:
+def test_an_interrupt_during_the_update_is_raised_unchanged() -> None:
     manager, module, optimizer = build()
 
     def interrupt(*_: object) -> None:
@@ -187,8 +187,8 @@ def test_an_interrupt_during_the_update_is_passed_on_as_it_is() -> None:
     assert [type(e) for e in manager.finished_with] == [KeyboardInterrupt]
 
 
-def test_the_step_is_told_when_it_begins() -> None:
-    """A replica that joins is healed in that moment: a number that was read before is wrong there."""
+def test_zero_grad_returns_the_number_of_committed_steps() -> None:
+    """A joining replica heals in that call, so a number that it has read earlier is out of date."""
     manager, module, optimizer = build([True, False, True])
     told = []
     for _ in range(3):
@@ -200,7 +200,7 @@ def test_the_step_is_told_when_it_begins() -> None:
 
 
 def test_a_script_may_reset_the_state_and_replace_the_groups() -> None:
-    """Both are often done by an assignment, after which the inner one must not go on with the old ones."""
+    """Scripts do both by assignment, which must reach the wrapped optimizer."""
     _, module, optimizer = build()
     optimizer.zero_grad()
     backward(module)
@@ -215,7 +215,7 @@ def test_a_script_may_reset_the_state_and_replace_the_groups() -> None:
     assert optimizer.state[module.weight]["step"] == 1
 
 
-def test_it_passes_for_the_inner_optimizer() -> None:
+def test_it_exposes_the_wrapped_optimizer() -> None:
     _, module, optimizer = build()
     assert isinstance(optimizer, optim.Optimizer)
     assert optimizer.param_groups is optimizer.optimizer.param_groups
@@ -272,7 +272,7 @@ def test_a_grad_scaler_works_as_without_ftkit(
 
 
 def test_the_loss_scale_stays_put_in_a_step_that_is_not_committed() -> None:
-    """An infinity out of a broken all-reduce shows on some replicas only: their scales would differ."""
+    """A failed all-reduce may produce an infinity on only some replicas, whose scales would then differ."""
     (manager,) = World(1).members
     manager.next_votes = [True, False, True]
     module = nn.Linear(3, 2)
@@ -300,13 +300,13 @@ def test_the_loss_scale_heals() -> None:
 
 @pytest.mark.parametrize("first", ["cpu", torch.device("cpu"), object()])
 def test_a_grad_scaler_without_a_manager_says_what_to_write(first: Any) -> None:
-    """Whoever moves a script over has torch's arguments there."""
+    """A ported script may still pass torch's arguments."""
     with pytest.raises(ConfigError, match=r"write GradScaler\(manager"):
         GradScaler(first)
 
 
-def test_a_loss_scale_of_ones_own_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
-    """Who comes back would begin with another one than the others have."""
+def test_torchs_grad_scaler_causes_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """A restarted replica would begin with a different scale than its peers."""
     model, batch = nn.Linear(2, 1), torch.ones(3, 2)
     with ftkit.Manager(alone=True) as manager:
         steps = Optimizer(manager, optim.SGD(model.parameters(), lr=0.1))

@@ -47,7 +47,7 @@ def train(module: nn.Module, optimizer: optim.Optimizer, steps: int) -> None:
 
 
 @pytest.mark.parametrize(("kind", "arguments"), OPTIMIZERS, ids=[f"{k.__name__}-{a}" for k, a in OPTIMIZERS])
-def test_training_goes_on_as_if_the_state_had_not_been_created(
+def test_training_continues_as_if_the_state_had_not_been_created(
     kind: type[optim.Optimizer], arguments: dict[str, Any]
 ) -> None:
     plain, ahead = build(), build()
@@ -122,7 +122,7 @@ def test_optimizers_that_need_a_closure_are_refused() -> None:
 
 
 def test_loaded_state_is_not_rounded_to_the_dtype_of_the_parameters() -> None:
-    """torch's own loading would cast float32 moments of a bfloat16 model: other bits than the source has."""
+    """torch would round the float32 moments of a bfloat16 model, so the replica would diverge."""
     p = nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
     optimizer = optim.SGD([p], lr=0.1, momentum=0.9)
     third = torch.full((3,), 1 / 3)

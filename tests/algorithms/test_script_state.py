@@ -1,4 +1,4 @@
-"""What a script keeps in its state: it may change its shape, and what cannot be sent is named at once."""
+"""A script's state may change its shape, and a value that cannot be sent is reported at setup."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from ftkit.errors import ConfigError
 from .conftest import DEADLINE_S, Replicas
 
 
-def test_a_newcomer_receives_what_has_another_shape_by_now(replicas: Replicas) -> None:
-    """A history of losses, say; the script's own function takes it over."""
+def test_a_joining_replica_receives_state_whose_shape_has_changed(replicas: Replicas) -> None:
+    """An example is a history of losses, which the script's own callback loads."""
     begun = threading.Event()
 
     def run(manager: ftkit.Manager, i: int) -> list[float]:
@@ -39,7 +39,7 @@ def test_a_newcomer_receives_what_has_another_shape_by_now(replicas: Replicas) -
     assert replicas(2, run, min_replicas=1, max_retries=10**6) == [[*range(10), 9.0]] * 2
 
 
-def test_what_cannot_be_sent_is_named_before_anybody_trains(replicas: Replicas) -> None:
+def test_state_that_cannot_be_sent_is_reported_before_training(replicas: Replicas) -> None:
     def run(manager: ftkit.Manager, i: int) -> None:
         manager.register_state_dict_fn("kept", lambda state: None, lambda: {"folder": Path("out")})
         manager.start_step()
@@ -48,8 +48,8 @@ def test_what_cannot_be_sent_is_named_before_anybody_trains(replicas: Replicas) 
         replicas(2, run)
 
 
-def test_torchs_functions_for_states_change_no_step(replicas: Replicas) -> None:
-    """They create what an optimizer lacks by a step on zeros: nobody votes on it, and Adam does not count it.
+def test_torchs_state_dict_functions_do_not_count_as_a_step(replicas: Replicas) -> None:
+    """They create missing optimizer state with a dummy step, which must not vote or be counted by Adam.
 
     A script calls them to save, and before it loads a checkpoint.
     """

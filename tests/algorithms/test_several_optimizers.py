@@ -1,4 +1,4 @@
-"""A script with several optimizers, each of which makes a step that all replicas commit."""
+"""Replicas stay aligned in a loop in which each optimizer has a step of its own."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .conftest import DEADLINE_S, Replicas
 
 
 def test_a_replica_joins_where_its_first_optimizer_is_next(replicas: Replicas) -> None:
-    """Of a GAN, say. Else it would average gradients of other parameters than the others do."""
+    """Otherwise, in a GAN, it would average the gradients of different parameters than its peers."""
     begun, seen = threading.Event(), set[tuple[int, int]]()
 
     def run(manager: ftkit.Manager, i: int) -> None:
@@ -32,7 +32,7 @@ def test_a_replica_joins_where_its_first_optimizer_is_next(replicas: Replicas) -
                     end = step + 6
                 if i == 0 and place == 0 and step >= 4 and len(manager.members()) == 1:
                     begun.set()
-                    time.sleep(0.05)  # so the other one comes while the first optimizer is at work
+                    time.sleep(0.05)  # The peer then arrives during the first optimizer's step.
                 model(torch.ones(1, 2)).sum().backward()
                 steps.step()
                 seen.add((step % 2, place))
@@ -41,8 +41,8 @@ def test_a_replica_joins_where_its_first_optimizer_is_next(replicas: Replicas) -
     assert seen == {(0, 0), (1, 1)}
 
 
-def test_who_takes_the_place_of_a_lost_one_begins_where_the_others_do(replicas: Replicas) -> None:
-    """The one that is left is in the middle of its loop, and too few to go on: it goes to the top first."""
+def test_a_replacement_replica_begins_at_the_same_position_as_its_peers(replicas: Replicas) -> None:
+    """The survivor is in the middle of its loop and below min_replicas, so it first runs to the top."""
     gone = threading.Event()
 
     def run(manager: ftkit.Manager, i: int) -> tuple[list[bool], list[float]]:
@@ -70,10 +70,10 @@ def test_who_takes_the_place_of_a_lost_one_begins_where_the_others_do(replicas: 
     assert weights == others
 
 
-def test_who_was_ahead_of_the_others_when_one_is_lost_comes_to_the_top_of_its_loop_first(
+def test_a_replica_that_is_ahead_when_a_peer_is_lost_runs_to_the_top_of_its_loop(
     replicas: Replicas,
 ) -> None:
-    """Else it goes on with its second optimizer, while the others begin with the first, unnoticed."""
+    """Otherwise it would silently step its second optimizer while its peers step the first."""
     ahead, lost = threading.Event(), threading.Event()
 
     def run(manager: ftkit.Manager, i: int) -> tuple[dict[int, int], list[float]]:
@@ -87,7 +87,7 @@ def test_who_was_ahead_of_the_others_when_one_is_lost_comes_to_the_top_of_its_lo
         when = 1_000
         while manager.current_step() < when + 6:
             if i == 1 and manager.current_step() == when:
-                lost.wait(DEADLINE_S)  # as in an evaluation
+                lost.wait(DEADLINE_S)  # This simulates an evaluation.
             for place, (part, optimizer) in enumerate(zip(wrapped, optimizers, strict=True)):
                 if i == 2 and manager.current_step() == when:
                     ahead.wait(DEADLINE_S)
@@ -99,7 +99,7 @@ def test_who_was_ahead_of_the_others_when_one_is_lost_comes_to_the_top_of_its_lo
                 optimizer.step()
                 if optimizer.committed:
                     committed[step] = place
-            if when == 1_000 and len(manager.members()) == 3:  # after the same round on all of them
+            if when == 1_000 and len(manager.members()) == 3:  # This holds after the same round on all.
                 when = manager.current_step() + 4
         return committed, [float(value.sum()) for value in parts.state_dict().values()]
 

@@ -1,4 +1,4 @@
-"""Scripts that were written for torchft run when they import its names from here."""
+"""Scripts that were written for torchft run when they import from `ftkit.torchft`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def look(manager, model):
 
 
 def changed_page() -> str:
-    """Return the script of the page after its change, with a trial in its loop."""
+    """Return the ported script from docs/torchft.md, with test code in its loop."""
     (changes,) = re.findall(r"```diff\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     script = "".join(line[1:] for line in changes.splitlines(keepends=True) if line[0] != "-")
     step = "optimizer.step()\n" + 12 * " "
@@ -65,7 +65,7 @@ def test_a_script_for_torchft_trains_and_a_killed_replica_comes_back(
     assert (tmp_path / "killed").exists()
 
 
-def test_arguments_of_torchft_are_taken_for_ours(caplog: pytest.LogCaptureFixture) -> None:
+def test_torchft_arguments_are_translated(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     pg = torchft.ProcessGroupGloo(timeout=5)
     with torchft.Manager(
@@ -88,7 +88,7 @@ def test_arguments_of_torchft_are_taken_for_ours(caplog: pytest.LogCaptureFixtur
         manager.start_quorum(allow_heal=True)
         tensor = torch.ones(2)
         assert manager.allreduce(tensor, reduce_op=torch.distributed.ReduceOp.SUM).wait()
-        with pytest.raises(ConfigError, match="averages or sums up"):
+        with pytest.raises(ConfigError, match="only AVG and SUM"):
             manager.allreduce(tensor, reduce_op=torch.distributed.ReduceOp.MAX)
         assert manager.should_commit(timeout=5)
         inner = torch.optim.SGD([torch.ones(1, requires_grad=True)])
@@ -96,8 +96,8 @@ def test_arguments_of_torchft_are_taken_for_ours(caplog: pytest.LogCaptureFixtur
         manager.shutdown(wait=False)
 
 
-def test_local_training_takes_gloo_though_the_script_says_nccl() -> None:
-    """As torchft's own scripts do on a machine with GPUs."""
+def test_local_training_uses_gloo_although_the_script_passes_nccl() -> None:
+    """torchft's own scripts pass NCCL on a machine with GPUs."""
 
     class OnDevice(torchft.ProcessGroupGloo):
         takes_host_tensors = torchft.ProcessGroupNCCL.takes_host_tensors
@@ -115,7 +115,7 @@ def test_local_training_takes_gloo_though_the_script_says_nccl() -> None:
 
 
 def test_samples_are_split_over_all_ranks_of_all_groups() -> None:
-    """By the names of arguments of both torchft's newer and older releases."""
+    """The argument names of both newer and older torchft releases work."""
     new = [torchft.DistributedSampler(range(8), g, 2, r, 2, shuffle=False) for g in (0, 1) for r in (0, 1)]
     assert [list(sampler) for sampler in new] == [[0, 4], [1, 5], [2, 6], [3, 7]]
     old = torchft.DistributedSampler(
@@ -124,7 +124,7 @@ def test_samples_are_split_over_all_ranks_of_all_groups() -> None:
     assert list(old) == [2, 6]
 
 
-def test_what_has_no_counterpart_can_be_imported_and_says_what_to_use() -> None:
+def test_unsupported_names_can_be_imported_and_suggest_an_alternative() -> None:
     """Scripts import more than they use."""
     from ftkit.torchft import ManagedProcessGroup, ProcessGroupXCCL
 
@@ -137,7 +137,7 @@ def test_what_has_no_counterpart_can_be_imported_and_says_what_to_use() -> None:
     assert not hasattr(torchft, "Lighthouse")
 
 
-def test_the_names_of_its_modules_work() -> None:
-    """So that `torchft` may be replaced in a script wherever something is imported."""
+def test_torchft_submodules_can_be_imported() -> None:
+    """A script can replace `torchft` with `ftkit.torchft` in every import."""
     for module in ("checkpointing.pg_transport", "process_group", "coordination", "utils"):
         assert importlib.import_module(f"ftkit.torchft.{module}") is torchft

@@ -1,4 +1,4 @@
-"""How a script has ended is known while its process ends, however it was started."""
+"""ftkit detects at exit how a script has ended, however it was started."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if __name__ == "__main__":
 def test_a_module_that_is_run_by_name_ends_as_a_file_does(
     tmp_path: Path, by_name: bool, last: str, ended: bool | None
 ) -> None:
-    """Who is started again later must know whether training has finished."""
+    """A replica that restarts later must know whether training has finished."""
     (tmp_path / "package").mkdir()
     (tmp_path / "package" / "train.py").write_text(SCRIPT)
     how = ["-m", "package.train"] if by_name else ["package/train.py"]
