@@ -47,7 +47,7 @@ def clip_grad_norm_(
             pipeline = pipeline or replica.pipeline
     for wrapper in passes.updates.wrappers:
         wrapper.average_what_is_left()
-    grads = [p.grad for p in parameters if p.grad is not None]
+    grads = [_elements(p) for p in parameters if p.grad is not None]
     nothing = torch.zeros(1, device=parameters[0].device if parameters else None)
     total = _group_norm(grads, norm_type, pipeline, nothing)
     # Between the `step()` calls of two optimizers, a collective would begin the next step.
@@ -59,6 +59,15 @@ def clip_grad_norm_(
         scale_all([local(grad) for grad in grads], (max_norm / (total + 1e-6)).clamp(max=1.0))
     passes.updates.mark_averaged()
     return total
+
+
+def _elements(parameter: torch.Tensor) -> torch.Tensor:
+    """Return a parameter's gradient, or a writable view of its values if the gradient is sparse."""
+    assert parameter.grad is not None
+    if not parameter.grad.is_sparse:
+        return parameter.grad
+    parameter.grad = parameter.grad.coalesce()
+    return parameter.grad.values()
 
 
 def _group_norm(

@@ -10,7 +10,7 @@ import ctypes
 import logging
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
@@ -138,17 +138,16 @@ class _Evidence:
 class _Hook:
     """A forward pre-hook that reports training inputs; in a copy of the module it does nothing."""
 
-    def __init__(self, report: Callable[[object], None] | None = None) -> None:
+    def __init__(self, report: Callable[[object], None]) -> None:
         self._report = report
 
     def __call__(self, module: torch.nn.Module, args: Any, kwargs: Any = None) -> None:
-        if torch.compiler.is_compiling() or self._report is None:
-            return
-        if torch.is_grad_enabled():
+        if not torch.compiler.is_compiling() and torch.is_grad_enabled():
             self._report((args, kwargs))
 
-    def __reduce__(self) -> tuple[type[_Hook], tuple[()]]:
-        return _Hook, ()
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The copy is a no-op from the standard library, so that a saved module loads without ftkit.
+        return getattr, (nullcontext(), "__exit__")
 
 
 def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import threading
 
 import pytest
@@ -9,6 +10,7 @@ import torch
 from torch import nn
 
 import ftkit
+from ftkit.runtime.batch_check import BatchCheck
 
 from .conftest import DEADLINE_S
 
@@ -71,3 +73,11 @@ def test_a_restarted_replica_that_repeats_its_data_is_reported(replicas, caplog,
     replicas(3, run, min_replicas=2)
     assert caplog.text.count("repeats batches") == repeats
     assert "identical batches" not in caplog.text
+
+
+def test_a_model_that_is_saved_during_the_check_loads_without_ftkit():
+    model = nn.Linear(3, 1)
+    BatchCheck().start([model], data_is_healed=False)
+    saved = pickle.dumps(model)
+    assert b"ftkit" not in saved
+    assert torch.equal(pickle.loads(saved)(X[0, 0]), model(X[0, 0]))
