@@ -1,6 +1,6 @@
-"""What a setting may be given as in a call: for editors and type checkers, which cannot read `Settings`.
+"""Declare the types of the settings as keyword arguments, for editors and type checkers.
 
-`tests/test_config.py` compares both.
+These tools cannot derive the types from `Settings`. `tests/test_config.py` checks that both agree.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import TypedDict
 
 
 class SettingArguments(TypedDict, total=False):
-    """The settings that `Manager` takes by name, beside `min_replicas` and `transport`; None: not given."""
+    """The settings that `Manager` accepts, except `min_replicas` and `transport`. None means not given."""
 
     etcd: str | list[str] | tuple[str, ...] | None
     etcd_ca_cert: str | None
@@ -43,7 +43,7 @@ class SettingArguments(TypedDict, total=False):
     takeover_after: float | None
     quorum_timeout: float | None
     progress_timeout: float | str | None
-    """Seconds, or "off"."""
+    """A number of seconds, or "off"."""
     max_retries: int | None
     init_sync: bool | None
     digest_every: int | None

@@ -1,6 +1,6 @@
-"""Say which settings contradict each other, each with the names of the two and what to do about it.
+"""Find settings that contradict each other, and explain how to correct them.
 
-Pure: it is given settled values, where each came from, and the environment.
+The module is pure. It receives the resolved values, their origins, and the environment.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _ORDERED = (
     ("rendezvous_timeout", "heal_timeout", False, "healing takes longer than meeting"),
     ("join_timeout", "quorum_timeout", False, "the wait for one member is part of the wait for the quorum"),
 )
-"""Pairs (lower, higher, whether they must differ, why)."""
+"""The settings that must be ordered: (lower, higher, whether strictly lower, reason)."""
 
 
 def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mapping[str, str]) -> list[str]:
-    """Return what contradicts each other, each with the names of the two and what to do."""
+    """Return a message for each contradiction, which names both settings and the remedy."""
 
     def show(name: str) -> str:
         source = origin[name]
@@ -58,7 +58,7 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
 def _group_problems(
     found: Mapping[str, Any], origin: Mapping[str, str], environ: Mapping[str, str]
 ) -> list[str]:
-    """Return what a replica group of several ranks lacks."""
+    """Return a message for each setting that a replica group with several ranks lacks."""
     size = f"group_world_size is {found['group_world_size']}"
     problems = []
     if not origin["group_rank"]:
@@ -76,7 +76,7 @@ def _group_problems(
 
 
 def etcd_problems(found: Mapping[str, object]) -> list[str]:
-    """Return what contradicts each other among the settings of the connection to etcd."""
+    """Return a message for each contradiction among the settings of the etcd connection."""
     problems = []
     for one, other in (("etcd_cert", "etcd_key"), ("etcd_key", "etcd_cert")):
         if found[one] is not None and found[other] is None:

@@ -1,7 +1,7 @@
-"""Say which run of a job a process belongs to, from what its launcher has put into its environment.
+"""Identify the run that a process belongs to, from the environment variables of its launcher.
 
-Pure: the environment is handed in. What counts is equal for all members of a run, stays when one of them is
-started again, and differs in the next run of the same job.
+The module is pure: the caller passes the environment. The identity of a run is the same on all its members,
+survives the restart of a member, and differs in the next run of the same job.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Mapping
 from ftkit.core.model import Run
 
 LAUNCH_TIME = "FTKIT_LAUNCH_TIME"
-"""Variable in which `ftkit launch` tells what it starts since when it has been running."""
+"""The variable in which `ftkit launch` passes its own start time to the processes that it starts."""
 
 
 def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
-    """Return the run of a process; a `run_id` that was given beats all launchers, the innermost the others.
+    """Return the run of a process. An explicit `run_id` takes precedence, then the innermost launcher.
 
-    Several `ftkit launch` may share a run, each on its machine. So they give a time instead of a name: what
-    has finished since is theirs.
+    Several `ftkit launch` commands on different hosts may share one run. They therefore report their start
+    time instead of a name, and a job that finished after that time belongs to their run.
     """
     if run_id:
         return Run(id=run_id)
@@ -28,9 +28,9 @@ def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
 
 
 def _slurm(environ: Mapping[str, str]) -> str:
-    """Name the Slurm job, as often as it was requeued: then all of it begins again.
+    """Return a name for the Slurm job that includes its requeue count, since a requeue starts a new run.
 
-    Of an array each task is a job of its own, which is requeued by itself; they share the array's id.
+    The tasks of an array are separate jobs that are requeued individually, so they share the id of the array.
     """
     if array := environ.get("SLURM_ARRAY_JOB_ID"):
         return f"slurm-{array}"
@@ -41,8 +41,8 @@ def _slurm(environ: Mapping[str, str]) -> str:
 def _torchrun(environ: Mapping[str, str]) -> str:
     """Return the `--rdzv-id` that was given to torchrun.
 
-    Without one it says "none", or makes one up that no other replica group knows: a UUID, where its group is
-    on one machine.
+    Without that flag, torchrun reports "none", or generates a UUID for a single-host group. Other replica
+    groups do not know that UUID, so it is ignored.
     """
     name = environ.get("TORCHELASTIC_RUN_ID", "")
     if name in ("", "none") or (environ.get("GROUP_WORLD_SIZE") == "1" and _is_random(name)):

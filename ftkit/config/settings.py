@@ -1,7 +1,8 @@
-"""Settle every setting of a process, once, before anything starts.
+"""Resolve all settings of a process once, at startup.
 
-The only module that reads the environment; nobody writes it. An explicit argument beats the variable, which
-beats the default. It knows names, types and limits; it does not know what the settings are used for.
+This is the only module that reads the environment, and no module writes it. An explicit argument overrides
+the variable, which overrides the default. The module knows the names, types and limits of the settings, but
+not how they are used.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from ftkit.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 LAUNCH_NEWS = "FTKIT_LAUNCH_NEWS"
-"""Variable in which `ftkit launch` names the pipe that it reads news of the groups from."""
+"""The variable that names the pipe from which `ftkit launch` reads the status of its groups."""
 REPLICA_INDEX = "FTKIT_REPLICA_INDEX"
-"""Variable in which `ftkit launch` tells each replica group its number, for the script's own use."""
+"""The variable in which `ftkit launch` gives each replica group its index, for use by the script."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Field:
-    """What is known about one setting: how it is called everywhere, read, described and defaulted."""
+    """The definition of one setting: its names, its parser, its description and its default."""
 
     name: str
     help: str
@@ -45,19 +46,19 @@ class Field:
 
     @property
     def variables(self) -> tuple[str, ...]:
-        """The environment variables that set it, the strongest first."""
+        """The environment variables of this setting, in order of precedence."""
         return (f"FTKIT_{self.name.upper()}", *self.also)
 
     @property
     def flag(self) -> str:
-        """The command line flag."""
+        """The command-line flag of this setting."""
         return "--" + self.name.replace("_", "-")
 
 
 def _setting(
     help: str, read: Reader, default: object = None, *, shown: str = "", also: str = "", secret: bool = False
 ) -> Any:
-    """Declare a setting; `default` None means derived or unset, `shown` says so in words."""
+    """Declare a setting. A `default` of None means derived or unset, and `shown` describes it in words."""
     text = shown or ("none" if default is None else values.write(default))
     kept = {"help": help, "read": read, "default": default, "default_text": text, "secret": secret}
     return dataclasses.field(repr=not secret, metadata={**kept, "also": tuple(also.split())})
@@ -65,7 +66,10 @@ def _setting(
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
 class Settings(DeprecatedSettingsNames):
-    """All settings of one process, settled and checked; made by `Settings.resolve`. Times are in seconds."""
+    """The resolved and validated settings of one process.
+
+    Create them with `Settings.resolve`. All times are in seconds.
+    """
 
     etcd: tuple[str, ...] = _setting(
         "etcd's client URLs, comma separated; `embedded` starts one on this machine",
@@ -221,7 +225,10 @@ class Settings(DeprecatedSettingsNames):
 
     @classmethod
     def resolve(cls, environ: Mapping[str, str] | None = None, /, **explicit: object) -> Settings:
-        """Settle all settings; None means not given. Raise one `ConfigError` that names all that is wrong."""
+        """Resolve all settings, where None means not given.
+
+        Raise one `ConfigError` that lists all problems.
+        """
         environ = os.environ if environ is None else environ
         known = {field.name: field for field in FIELDS}
         problems = [values.unknown(name, known) for name in explicit if name not in known]
@@ -240,7 +247,7 @@ class Settings(DeprecatedSettingsNames):
                 problems.append(values.without_password(f"{origin[field.name]}{shown}: {error}"))
                 found[field.name] = field.default
         found["etcd_user"] = values.add_password(found["etcd_user"], environ.get("ETCDCTL_PASSWORD"))
-        if not problems:  # what could not be read makes no sense to compare
+        if not problems:  # values that could not be parsed cannot be compared
             _derive(found)
             problems = clashes(found, origin, environ)
         if problems:
@@ -250,17 +257,17 @@ class Settings(DeprecatedSettingsNames):
 
     @classmethod
     def from_arguments(cls, arguments: argparse.Namespace, **explicit: object) -> Settings:
-        """Settle the settings from parsed arguments (see `add_arguments`); `explicit` beats them."""
+        """Resolve the settings from parsed arguments (see `add_arguments`), which `explicit` overrides."""
         given = {f.name: getattr(arguments, f.name) for f in FIELDS if hasattr(arguments, f.name)}
         return cls.resolve(**{**given, **{k: v for k, v in explicit.items() if v is not None}})
 
     def replace(self, **changes: object) -> Settings:
-        """Return a checked copy with some settings changed; derived ones keep their value."""
+        """Return a validated copy with some settings changed. Derived settings keep their values."""
         kept = {field.name: getattr(self, field.name) for field in FIELDS}
         return type(self).resolve({}, **{**kept, **changes})
 
     def policy(self) -> Policy:
-        """Return the limits that the pure core works under."""
+        """Return the limits for the pure core."""
         return Policy(
             min_replicas=self.min_replicas,
             max_replicas=self.max_replicas,
@@ -284,7 +291,7 @@ class Settings(DeprecatedSettingsNames):
 
     @property
     def embedded(self) -> bool:
-        """Whether an etcd of our own is asked for."""
+        """Whether the user has asked for an embedded etcd."""
         return self.etcd == (values.EMBEDDED,)
 
     @property
@@ -310,9 +317,9 @@ FIELDS: tuple[Field, ...] = tuple(Field(name=f.name, **f.metadata) for f in data
 def add_arguments(
     parser: argparse.ArgumentParser, fields: Iterable[str], *, title: str = "", about: str | None = None
 ) -> None:
-    """Add the flags of some settings to a parser; one that is not given is None in the namespace.
+    """Add the flags of some settings to a parser. A flag that is not given is None in the namespace.
 
-    With a `title` they are a group of their own in the help.
+    With a `title`, the flags form their own group in the help text.
     """
     target = parser.add_argument_group(title, about) if title else parser
     known = {field.name: field for field in FIELDS}
@@ -327,12 +334,12 @@ def add_arguments(
 
 
 def child_environment(**settings: object) -> dict[str, str]:
-    """Return this process's environment with some settings added, for a process to be started."""
+    """Return the environment for a child process: this process's environment plus some settings."""
     return {**os.environ, **as_variables(settings)}
 
 
 def agent_store() -> bool:
-    """Say whether torchrun's agent already serves a store at `master_addr` and `master_port`."""
+    """Return whether torchrun's agent already serves a store at `master_addr` and `master_port`."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE", "").lower() == "true"
 
 
@@ -343,22 +350,22 @@ def restart_count() -> int:
 
 
 def own_run(run_id: str | None) -> Run:
-    """Return the run of the job that this process belongs to, as far as its launcher says."""
+    """Return the run that this process belongs to, according to its launcher."""
     return run_of(os.environ, run_id)
 
 
 def launch_news() -> tuple[str, str]:
-    """Return the pipe that `ftkit launch` reads news from, and its name for this group; empty without."""
+    """Return the status pipe of `ftkit launch` and its name for this group; both are empty without it."""
     return os.environ.get(LAUNCH_NEWS, ""), os.environ.get("FTKIT_REPLICA_ID", "")
 
 
 def lightning_seed() -> int:
-    """Return what Lightning's `seed_everything` was given, by which its own samplers are seeded; else 0."""
+    """Return the seed given to Lightning's `seed_everything`, which also seeds its samplers, or 0."""
     return int(os.environ.get("PL_GLOBAL_SEED", "0"))
 
 
 def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, str]) -> tuple[object, str]:
-    """Return the raw value of a setting and where it came from; an empty variable counts as not set."""
+    """Return the raw value of a setting and its origin. An empty variable counts as not set."""
     if explicit.get(field.name) is not None:
         return explicit[field.name], field.name
     for variable in field.variables:
@@ -369,7 +376,7 @@ def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, 
 
 
 def _warn_of_misspelled(environ: Mapping[str, str]) -> None:
-    """Say that a variable looks like a setting but is none; not an error, since it may be somebody else's."""
+    """Warn about variables that look like misspelled settings. They may belong to another program."""
     known = [field.variables[0] for field in FIELDS]
     for name in environ:
         close = difflib.get_close_matches(name, known, n=1, cutoff=0.85) if name.startswith("FTKIT_") else []
@@ -378,7 +385,7 @@ def _warn_of_misspelled(environ: Mapping[str, str]) -> None:
 
 
 def _derive(found: dict[str, Any]) -> None:
-    """Fill in what follows from other settings; what was given stays."""
+    """Fill in the settings that are derived from others. Explicit values are kept."""
 
     def unset(name: str, value: object) -> None:
         if found[name] is None:
@@ -406,7 +413,7 @@ def _derive(found: dict[str, Any]) -> None:
 
 
 def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
-    """Write settings as `FTKIT_` variables; those that are None are left out."""
+    """Convert settings to `FTKIT_` variables, and omit those that are None."""
     texts: dict[str, str] = {}
     known = {field.name for field in FIELDS}
     for name, value in settings.items():
@@ -418,12 +425,13 @@ def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
 
 
 def argument(read: Reader, *, secret: bool = False) -> Reader:
-    """Return argparse's converter for a value, which tells what is wrong with it."""
+    """Return an argparse converter that reports why a value is invalid."""
 
     def convert(text: object) -> object:
         try:
             value = read(text)
-            return text if value is None else value  # `off` must beat the variable: None means not given
+            # None means not given, but `off` must override the variable.
+            return text if value is None else value
         except ValueError as error:
             shown = "the value" if secret else repr(text)
             raise argparse.ArgumentTypeError(values.without_password(f"{shown}: {error}")) from None

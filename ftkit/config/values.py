@@ -1,7 +1,7 @@
-"""Read single values of settings: numbers, names, addresses, endpoints.
+"""Parse the values of settings: numbers, names, addresses and endpoints.
 
-A reader takes text (a variable, a flag) or a Python value (an argument) and returns the settled value, or
-raises `ValueError` with what is wrong. Nothing here knows which setting it reads.
+A reader takes text (from a variable or a flag) or a Python value (from an argument). It returns the parsed
+value, or raises a `ValueError` that describes the problem. A reader does not know which setting it parses.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Reader = Callable[[object], object]
 
 DEFAULT_PORT = 2379
 USUAL_PLACE = f"http://127.0.0.1:{DEFAULT_PORT}"
-"""Where etcd is looked for when nobody says where it is."""
+"""The default address of etcd."""
 EMBEDDED = "embedded"
 WILDCARDS = ("0.0.0.0", "::")
 MAX_NAME = 100
@@ -32,7 +32,7 @@ OFF = ("off", "none", "never")
 
 
 def read_text(raw: object) -> str:
-    """Read text of printable characters."""
+    """Read a non-empty string of printable characters."""
     if not isinstance(raw, str):
         raise ValueError(f"must be text, not {type(raw).__name__}")
     if not raw:
@@ -43,7 +43,7 @@ def read_text(raw: object) -> str:
 
 
 def read_secret(raw: object) -> str:
-    """Read a secret that can stand in a line of HTTP: printable ASCII, no space at either end."""
+    """Read a secret that is valid in an HTTP header: printable ASCII without leading or trailing spaces."""
     text = read_text(raw)
     if not text.isascii() or text != text.strip():
         raise ValueError("must be printable ASCII without space at either end")
@@ -51,7 +51,7 @@ def read_secret(raw: object) -> str:
 
 
 def read_name(raw: object) -> str:
-    """Read a name that can be part of a key: no slash, no whitespace, not too long."""
+    """Read a name that can be part of an etcd key: it has no slash or whitespace, and a limited length."""
     text = read_text(raw)
     if "/" in text or any(c.isspace() for c in text):
         raise ValueError("must contain neither a slash nor whitespace")
@@ -71,7 +71,7 @@ def read_file(raw: object) -> str:
 
 
 def read_host(raw: object) -> str:
-    """Read a host name or an address, without port; brackets around IPv6 are dropped."""
+    """Read a host name or an address without a port, and remove the brackets around an IPv6 address."""
     text = read_name(raw).removeprefix("[").removesuffix("]")
     if ":" in text:
         _ip(text)
@@ -79,7 +79,7 @@ def read_host(raw: object) -> str:
 
 
 def read_bool(raw: object) -> bool:
-    """Read a truth value: 0, 1, true or false."""
+    """Read a boolean: 0, 1, true or false."""
     if isinstance(raw, bool):
         return raw
     known = {"1": True, "true": True, "0": False, "false": False}
@@ -90,7 +90,7 @@ def read_bool(raw: object) -> bool:
 
 
 def one_of(*names: str, refusal: str = "") -> Reader:
-    """Return a reader of words, in small or capital letters."""
+    """Return a reader that accepts one of these names, ignoring case."""
 
     def read(raw: object) -> str:
         text = read_text(raw).lower()
@@ -103,7 +103,7 @@ def one_of(*names: str, refusal: str = "") -> Reader:
 
 
 def whole(least: int, most: int | None = None) -> Reader:
-    """Return a reader of whole numbers between two limits, both included."""
+    """Return a reader of integers between two inclusive limits."""
 
     def read(raw: object) -> int:
         number = _number(raw, "a whole number")
@@ -119,7 +119,7 @@ def whole(least: int, most: int | None = None) -> Reader:
 
 
 def seconds(above: float | None = None, *, or_off: bool = False) -> Reader:
-    """Return a reader of times in seconds, greater than `above` where it is given; `or_off` allows None."""
+    """Return a reader of durations in seconds, which must exceed `above`. `or_off` also allows None."""
 
     def read(raw: object) -> float | None:
         if or_off and isinstance(raw, str) and raw.lower() in OFF:
@@ -133,7 +133,7 @@ def seconds(above: float | None = None, *, or_off: bool = False) -> Reader:
 
 
 def read_endpoints(raw: object) -> tuple[str, ...]:
-    """Read a comma list of etcd's client URLs (the scheme may be missing), or `embedded`."""
+    """Read a comma-separated list of etcd client URLs, in which the scheme is optional, or `embedded`."""
     parts = raw.split(",") if isinstance(raw, str) else raw
     if not isinstance(parts, (list, tuple)) or not all(isinstance(part, str) for part in parts):
         raise ValueError("must be a comma list of URLs")
@@ -151,19 +151,19 @@ def read_endpoints(raw: object) -> tuple[str, ...]:
 
 
 def with_scheme(endpoints: Iterable[str], *, secure: bool) -> tuple[str, ...]:
-    """Complete endpoints that were given without a scheme."""
+    """Add the scheme to endpoints that were given without one."""
     given = {text.partition("://")[0] for text in endpoints if "://" in text}
     scheme = given.pop() if given else "https" if secure else "http"
     return tuple(t if "://" in t or t == EMBEDDED else f"{scheme}://{t}" for t in endpoints)
 
 
 def add_password(user: str | None, password: str | None) -> str | None:
-    """Append the password that came in a variable of its own."""
+    """Append a password that was given in a separate variable."""
     return f"{user}:{password}" if user is not None and ":" not in user and password else user
 
 
 def write(value: object) -> str:
-    """Write a settled value as the text of a variable."""
+    """Format a resolved value as the text of an environment variable."""
     if isinstance(value, bool):
         return "1" if value else "0"
     if isinstance(value, timedelta):
@@ -174,26 +174,27 @@ def write(value: object) -> str:
 
 
 def without_password(message: str) -> str:
-    """Return a message without the user and password that a URL in it may hold."""
+    """Remove the user and password from any URL in a message."""
     return re.sub("//.*@", "//***@", message)
 
 
 def unknown(name: str, known: Iterable[str]) -> str:
-    """Say that there is no such setting, and which one may be meant."""
+    """Return the message for an unknown setting, with the closest known name as a suggestion."""
     close = difflib.get_close_matches(name, list(known), n=1)
     return f"{name}: there is no such setting" + (f"; did you mean {close[0]}?" if close else "")
 
 
 def own_address(endpoints: Iterable[str]) -> str:
-    """Return the address that a member should listen on: as near as etcd is, and no nearer.
+    """Return the address on which a member should listen, exposing it no further than etcd requires.
 
-    Loopback when all endpoints are; else the address of the interface that leads to the first endpoint that
-    resolves. Connecting a UDP socket only asks the routing table: no packet is sent.
+    The result is the loopback address if all endpoints are local. Otherwise it is the address of the
+    interface that leads to the first endpoint that resolves. Connecting a UDP socket only consults the
+    routing table, and sends no packet.
     """
     hosts = [(urlsplit(text).hostname or "", urlsplit(text).port or DEFAULT_PORT) for text in endpoints]
-    if all(is_loopback(host) for host, _ in hosts):  # also when embedded
+    if all(is_loopback(host) for host, _ in hosts):  # this includes an embedded etcd
         return "127.0.0.1"
-    for host, port in [*hosts, ("192.0.2.1", 9)]:  # the last (RFC 5737) stands for the default route
+    for host, port in [*hosts, ("192.0.2.1", 9)]:  # an RFC 5737 address finds the default route
         address = _local_address(host, port)
         if address is not None and not is_loopback(address):
             return address
@@ -202,7 +203,7 @@ def own_address(endpoints: Iterable[str]) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Say whether a host name or address means this machine only; an empty one does."""
+    """Return whether a host name or address refers only to this host. An empty name does."""
     if host in ("", "localhost") or host.endswith(".localhost"):
         return True
     try:
@@ -227,7 +228,7 @@ def _local_address(host: str, port: int) -> str | None:
 
 
 def _number(raw: object, what: str) -> float:
-    """Read a finite number; truth values are not numbers."""
+    """Read a finite number. A boolean is not accepted."""
     if isinstance(raw, bool) or not isinstance(raw, (int, float, str)):
         raise ValueError(f"must be {what}")
     try:
@@ -240,7 +241,7 @@ def _number(raw: object, what: str) -> float:
 
 
 def _endpoint(text: str) -> str:
-    """Check one endpoint and return it as [scheme://]host:port."""
+    """Validate one endpoint, and return it as [scheme://]host:port."""
     scheme, separator, _ = text.partition("://")
     try:
         url = urlsplit(text if separator else f"//{text}")

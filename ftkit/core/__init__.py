@@ -1,1 +1,1 @@
-"""Decisions without side effects: model, quorum, plan, vote, and the member's state machine."""
+"""Make the protocol's decisions without side effects: quorums, heal plans, votes and the state machines."""

@@ -1,6 +1,6 @@
-"""Find out who holds other bits than the others under one version, and whose state is the right one.
+"""Find the members whose state has diverged under the same version, and choose the correct state.
 
-Pure: numbers in, a choice out. `ftkit.runtime.digest` says how a state becomes a number.
+The module is pure and works on hashes. `ftkit.runtime.digest` computes the hash of a state.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from ftkit.core.model import Quorum
 
 
 class Held(NamedTuple):
-    """What a member says of the state that it holds."""
+    """A member's report about its state."""
 
     digest: int
-    """0: it holds none of the newest version."""
+    """The hash of its state; 0 if it does not have the newest version."""
     healed_at: int
-    """The step at which it last received its state; 0: it has trained from the start."""
+    """The step at which it last healed; 0 if it has trained from the start."""
 
 
 NOTHING = Held(0, 0)
 
 
 def digest_of(numbers: Iterable[int]) -> int:
-    """Return one number of 62 bits, never 0, that is another one if any of these (of 64 bits) is."""
+    """Combine 64-bit numbers into one non-zero hash of 62 bits."""
     data = b"".join(number.to_bytes(8, "little", signed=True) for number in numbers)
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little") >> 2 or 1
 
 
 def choose(held: Sequence[Held]) -> int:
-    """Return the digest of the state that all go on from.
+    """Return the hash of the state from which all members continue.
 
-    It is the one that most members hold. If several are held by as many, it is that of the member who has
-    trained longest since it last received its state, as who came or healed last is the likeliest to be
-    wrong; and if that is equal, too, of the first in the list.
+    That is the state of the majority. In a tie, it is the state of the member that has trained longest since
+    its last heal, because the member that joined or healed last is the most likely to be wrong. If that is
+    also a tie, the first member in the list wins.
     """
 
     def order(digest: int) -> tuple[int, int, int]:
@@ -49,7 +49,7 @@ def choose(held: Sequence[Held]) -> int:
 
 
 def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[Held]) -> Plan:
-    """Let those heal, too, whose state is not the right one (I10); `held` is in the order of the seats."""
+    """Add the members whose state has diverged to the heal (I10). `held` is in the order of the seats."""
     right = choose(held)
     whole = {seat.replica_id for seat, state in zip(quorum.seats, held, strict=True) if state.digest == right}
     ids = [seat.replica_id for seat in quorum.seats]
@@ -63,25 +63,25 @@ def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[
 
 
 class Drift:
-    """What a rank knows of differences between the members' states."""
+    """A rank's knowledge about divergence between the members' states."""
 
     def __init__(self, every: int) -> None:
-        """`every`: in every so many steps the members compare their states; 0: never."""
+        """Compare the members' states every `every` steps; 0 means never."""
         self.every = every
         self.found = False
-        """Members at one version hold different bits, and have yet to heal."""
+        """Whether members with the same version hold different states, and have not healed yet."""
         self.own_again = False
-        """It is this member that differs, for the second time in a row: healing does not help it."""
+        """Whether this member has diverged twice in a row, which shows that healing does not help."""
         self._healed_at = 0
         self._drifted_at: int | None = None
-        """Where it healed because it differed; forgotten once it has stayed equal until the next turn."""
+        """The step at which it healed after diverging; cleared when it passes the next regular comparison."""
 
     def votes(self, step: int, made: Plan, *, finite: bool = True) -> bool:
-        """Say whether the vote on a step compares the states: the answer is the same for all members.
+        """Return whether the vote on a step compares states. The answer is the same on all members.
 
-        It does in every so many steps, and once somebody who has healed has made a step of its own. And when
-        the averages are not `finite`: the update would make all states equally worthless, and it may be one
-        member's state that is to blame.
+        States are compared at regular intervals, and after a healed member has made its first step. They are
+        also compared when the averaged gradients are not `finite`. The cause may be one member's state, and
+        the update would corrupt the states of all members equally.
         """
         if not self.every or made.num_replicas == 1:
             return False
@@ -89,28 +89,28 @@ class Drift:
         return heals or not finite or step % self.every == 0
 
     def must_compare(self, made: Plan) -> bool:
-        """Say whether members tell each other what they hold before anybody heals.
+        """Return whether the members must exchange hashes before any of them heals.
 
-        They do if that is known to differ, or if somebody is to receive it from several of them.
+        They must if a divergence is known, or if a member will receive its state from several sources.
         """
         return self.every > 0 and (self.found or (bool(made.healing) and len(made.sources) > 1))
 
     def held(self, digest: int) -> Held:
-        """Return what to tell the others of this member's state, which is up to date."""
+        """Return this member's report about its state, which must be up to date."""
         return Held(digest, self._healed_at)
 
     def compared(self, made: Plan, replica_id: str) -> None:
-        """Take note of who differs."""
+        """Record which members have diverged."""
         self.found = bool(made.drifted)
         self.own_again = replica_id in made.drifted and self._drifted_at is not None
 
     def healed(self, made: Plan, replica_id: str) -> None:
-        """This member has received its state."""
+        """Record that this member has received its state."""
         self._healed_at = made.version.step
         if replica_id in made.drifted:
             self._drifted_at = made.version.step
 
     def committed(self, step: int) -> None:
-        """All members have committed a step, and held equal states before it if these were compared."""
+        """Record that all members have committed a step, and had equal states if the vote compared them."""
         if self._drifted_at is not None and step > self._drifted_at and step % self.every == 0:
             self._drifted_at = None

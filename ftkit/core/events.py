@@ -1,8 +1,9 @@
-"""What happens to a member (events), and what its machine wants done about it (effects).
+"""Define the events that a member's state machine receives, and the effects that it returns.
 
 `ftkit.core.machine.Member` handles an event and returns effects. An effect states what should be true in
-etcd, or what the ranks should know; the machine repeats it until an event shows that it is so. Types with a
-tag are also the messages between the ranks of a replica group and their keeper (`ftkit.keeper.messages`).
+etcd, or what the ranks should know. The state machine repeats an effect until an event confirms it. Types
+with a tag are also the messages between the ranks of a replica group and their keeper
+(`ftkit.keeper.messages`).
 """
 
 from __future__ import annotations
@@ -15,22 +16,22 @@ import msgspec
 from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, Run, Ticket, Version
 
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
-"""A part of the prefix. `epoch`, `abort` and `finished` are single keys, each with the name ""."""
+"""A part of the job's key space. `epoch`, `abort` and `finished` are single keys, whose name is ""."""
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """A key was put, or deleted (`value` is None)."""
+    """A key was written, or deleted (`value` is None)."""
 
     section: Section
     name: str
     value: object
-    """Record, Ticket, Quorum, Abort, Departed, Control or Finished, as the section says."""
+    """A Record, Ticket, Quorum, Abort, Departed, Control or Finished, depending on the section."""
     revision: int = 0
-    """When it was written: its mod revision."""
+    """The mod revision of the key."""
 
 
 class Listed(msgspec.Struct, frozen=True):
-    """The keeper has read all keys of a section: what `found` does not hold is gone."""
+    """The keeper has read all keys of a section. A key that is not in `found` no longer exists."""
 
     section: Section
     found: tuple[Changed, ...] = ()
@@ -39,8 +40,9 @@ class Listed(msgspec.Struct, frozen=True):
 class Ready(msgspec.Struct, frozen=True, kw_only=True):
     """All ranks of the group are connected.
 
-    `running` is set when a new keeper takes over from a dead one: the quorum last offered to the ranks,
-    even if they have left it. What they said of it follows at once: `Entered`, `Want` or `Goodbye`.
+    `running` is set when a new keeper replaces a dead one. It is the last quorum that was offered to the
+    ranks, even if they have left it. Their last message about that quorum follows immediately: `Entered`,
+    `Want` or `Goodbye`.
     """
 
     record: Record
@@ -49,46 +51,48 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
-    """All ranks ask for the next quorum: they stand at a step boundary, and have left the one they were in.
+    """All ranks request the next quorum. They are at a step boundary and have left their previous quorum.
 
-    Each rank says it for itself; the keeper makes one of all and hands that to the machine.
+    Each rank sends its own request. The keeper merges the requests and passes the result to the state
+    machine.
     """
 
     version: Version
     failed: str = ""
-    """Why the quorum that they left is over; empty when they were in none."""
+    """The reason why their previous quorum ended; empty if they were in no quorum."""
     left: int = 0
-    """The newest quorum that they have been in: they do not go on from it any more, nor from one before."""
+    """The newest quorum that they were in. They enter no planned successor of it or of an older quorum."""
     shrink_only: bool = False
     few_will_do: bool = False
-    """As in `Ticket`."""
+    """See `Ticket.few_will_do`."""
     unreached: tuple[str, ...] = ()
-    """Members whose machines a rank could not reach when the last quorum came to nothing.
+    """The members whose hosts a rank could not reach when the last quorum failed to connect.
 
-    It asks again when that changes.
+    The rank sends a new request when this set changes.
     """
     trains_since: int | None = None
     """See `Ticket.trains_since`."""
     offered: int | None = None
-    """The newest quorum that the ranks had been offered when they asked; None when they do not say.
+    """The newest quorum that had been offered to the ranks when they asked; None if they do not report it.
 
-    A wish that crosses an offer on its way to the keeper is void: the ranks will find the offer. Ranks that
-    have thrown an offer away count it here, and give a reason in `failed`.
+    A request that crosses an offer in transit is ignored, because the ranks will receive the offer. Ranks
+    that have discarded an offer count it here, and give the reason in `failed`.
     """
 
     def may_take(self, quorum: Quorum) -> bool:
-        """Say whether a quorum has taken the place of the one that the ranks have just given up.
+        """Return whether a quorum has replaced the quorum that the ranks have just abandoned.
 
-        To ask for yet another would end it for those who wait in it: they would do the same, in turn.
+        Requesting another quorum would abort this one for the members that wait in it, and they would then do
+        the same.
         """
         return self.offered is not None and self.offered < quorum.id and self.left < quorum.after
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
-    """The ranks are in this quorum, which they were offered while they were in another or in none.
+    """The ranks have entered this quorum, either from another quorum or from outside.
 
-    `version` is a state that all its members have reached, once there is one: after the first committed step,
-    or once local training has begun.
+    `version` is a version that all its members have reached. It is known after the first committed step, or
+    when local training has started.
     """
 
     quorum_id: int
@@ -96,78 +100,78 @@ class Entered(msgspec.Struct, frozen=True, tag="entered"):
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
-    """A rank has found that this quorum does not work any more; the other ranks of its group may not know."""
+    """A rank has found that this quorum has failed. The other ranks of its group may not know that yet."""
 
     quorum_id: int
     why: str
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
-    """The ranks are to leave; they train on until a quorum without them is ready, if that comes soon.
+    """The ranks want to leave. They keep training until a quorum without them is ready, if that is soon.
 
-    Or, if nobody has `asked` them to, they have come to their end, and only stand aside.
+    If `asked` is false, no operator requested it: the ranks have finished and only make way for the others.
     """
 
     asked: bool = True
 
 
 class Died(msgspec.Struct, frozen=True):
-    """The group is dead: a rank's connection closed without a goodbye, or it was declared hung."""
+    """The group is dead: a rank's connection closed without a `Goodbye`, or a rank was declared hung."""
 
     how: str
     version: Version = FRESH
 
 
 class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
-    """The ranks have left in order and are about to end: their closing connections are no death.
+    """The ranks have left gracefully and are about to exit, so their closed connections are not a failure.
 
-    Each rank says it for itself. The machine hears it when all have, or a moment after one has that does not
-    leave as planned.
+    Each rank sends its own message. The state machine receives the event when all ranks have sent it, or
+    shortly after one rank has left unplanned.
 
-    `finished`: nobody has asked them to; training has come to its own end.
+    `finished` means that training has reached its end, and that no operator asked the ranks to leave.
     """
 
     how: str = "left"
     version: Version = FRESH
     planned: bool = False
-    """The others have gone on to the next quorum at the same vote."""
+    """Whether the other members entered the next quorum at the same vote."""
     finished: bool = False
     trains_since: int = 0
     """See `Finished.trains_since`."""
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """A rank's process has been stopped (SIGSTOP, debugger) for `freeze_grace`, or goes on again."""
+    """A rank's process has been suspended (SIGSTOP, a debugger) for `freeze_grace`, or has resumed."""
 
     on: bool
 
 
 class Held(msgspec.Struct, frozen=True):
-    """The member key, and this ticket if any, were written under the current lease; or neither exists now."""
+    """The member key, and this ticket if given, were written under the current lease, or no longer exist."""
 
     ticket: Ticket | None
     member: bool = True
-    """False: the last `Hold` was about to delete them, or the lease is gone, and a new one was granted."""
+    """False if the last `Hold` deleted the keys, or if the lease was lost and a new lease was granted."""
 
 
 class Vanished(msgspec.Struct, frozen=True):
-    """The `Depart` transaction went through."""
+    """The `Depart` transaction has succeeded."""
 
 
 class ProposalFailed(msgspec.Struct, frozen=True):
-    """The quorum key had changed since; the watch will show how."""
+    """A proposal failed because a key that it compared had changed. The watch will deliver the change."""
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """etcd has not been heard for a while, or is heard again: what was seen before may be old news.
+    """etcd has been silent for a while, or responds again. The cached view of its keys may be stale.
 
-    Sent before any other event once the last word from etcd (a keep-alive that was answered) is older than
-    a lease's life, also after the process itself stood still. Nobody is given up on such knowledge (I3).
+    The keeper sends this before any other event once the last answered keep-alive is older than the lease's
+    TTL, including after its own process was suspended. No member is evicted based on a stale view (I3).
     """
 
     on: bool
     stood_still: bool = False
-    """It was this process, and so perhaps its whole group, that stood still."""
+    """Whether this process, and therefore perhaps its whole group, was suspended."""
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -175,28 +179,29 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 RankEvent: TypeAlias = Want | Entered | Failed | Leaving | Goodbye
-"""What a rank says to its keeper."""
+"""The messages from a rank to its keeper."""
 Event: TypeAlias = (
     RankEvent | Listed | Changed | Ready | Died | Frozen | Held | Vanished | ProposalFailed | Silence | Tick
 )
 
 
 class Hold(msgspec.Struct, frozen=True):
-    """To etcd: the member key and the ticket shall exist under my lease, or not if None. Answer: `Held`.
+    """Ask etcd to hold the member key and the ticket under this member's lease; None deletes a key.
 
-    A late copy of an older `Hold` must not undo a newer one: guard it with the revisions of both keys.
+    The answer is `Held`. A delayed copy of an older `Hold` must not undo a newer one, so the write is guarded
+    by the revisions of both keys.
     """
 
     record: Record | None
     ticket: Ticket | None
     occasion: int = 0
-    """Counts how often the keys had to be written anew: two equal `Hold`s are the same request, repeated."""
+    """How often the keys had to be rewritten. Two equal `Hold` effects are repetitions of one request."""
 
 
 class Depart(msgspec.Struct, frozen=True):
-    """To etcd: in one transaction delete the member key and ticket, and put the proof and what else is given.
+    """Ask etcd to delete the member key and the ticket, and to write these values, in one transaction.
 
-    Then revoke the lease and answer `Vanished`.
+    The keeper then revokes the lease and answers `Vanished`.
     """
 
     departed: Departed
@@ -205,20 +210,23 @@ class Depart(msgspec.Struct, frozen=True):
 
 
 class PutAbort(msgspec.Struct, frozen=True):
-    """To etcd: put `abort` unless one for this or a later quorum stands there."""
+    """Ask etcd to write `abort`, unless it already holds an abort for this quorum or a later one."""
 
     abort: Abort
 
 
 class PutQuorum(msgspec.Struct, frozen=True):
-    """To etcd: if `epoch` has the mod revision `revision` (0: absent), put it, and a copy in the timeline.
+    """Ask etcd to write the quorum to the key `epoch`, and a copy of it to the timeline.
 
-    `absent`: and if none of these member keys exists (those whom the quorum replaces without proof of death).
-    `finished_revision`: and if `finished` has this mod revision (0: absent), so that the proposer has not
-    missed the end of the job (I11). `finished` is then deleted, unless the quorum has `finished_at`. With
-    None, `finished` is neither compared nor deleted.
-    `by_time`: etcd has lost quorums of this job, so let its number be at least `number_by_time` (I9).
-    Answer `ProposalFailed` when it was not so. The put itself is shown by the watch.
+    The write requires that `epoch` has the mod revision `revision` (0: absent), and that none of the member
+    keys in `absent` exists. Those are the members that the quorum replaces without proof of death. If a
+    condition fails, the answer is `ProposalFailed`. The watch reports a successful write.
+
+    If `finished_revision` is given, the key `finished` must have that mod revision (0: absent), so that the
+    proposer cannot miss the end of the job (I11). That key is then deleted, unless the quorum has
+    `finished_at`. With None, the key is neither compared nor deleted.
+
+    `by_time` means that etcd has lost quorums of this job, so the id must be at least `number_by_time` (I9).
     """
 
     quorum: Quorum
@@ -229,21 +237,22 @@ class PutQuorum(msgspec.Struct, frozen=True):
 
 
 class WatchTickets(msgspec.Struct, frozen=True):
-    """To etcd: watch `tickets/`, as only proposers do, or stop watching it."""
+    """Start or stop watching `tickets/` in etcd. Only proposers watch it."""
 
     on: bool
 
 
 class AckControl(msgspec.Struct, frozen=True):
-    """To etcd: delete the operator's request, it is under way."""
+    """Ask etcd to delete an operator's request, which is now being carried out."""
 
     what: str
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
-    """To the ranks: meet the members of this quorum, whose records these are, and enter it.
+    """Tell the ranks to connect to the members of this quorum, whose records are given, and to enter it.
 
-    Ranks at work enter it at the vote in which all members of their quorum are ready to; see `Quorum.after`.
+    Ranks that are training enter it at the first vote in which all members of their quorum are ready. See
+    `Quorum.after`.
     """
 
     quorum: Quorum
@@ -251,37 +260,38 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
 
 
 class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
-    """To the ranks: this quorum is over, abort the work in flight."""
+    """Tell the ranks that this quorum has ended, and that they must abort the work in flight."""
 
     quorum_id: int
     why: str
     left_out: bool = False
-    """The others have gone on without this group: what it has in flight cannot be salvaged."""
+    """Whether the other members have continued without this group, whose step then cannot be salvaged."""
 
 
 class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
-    """To the ranks: these members' keys vanished without proof of death (empty: all are back)."""
+    """Tell the ranks which member keys have vanished without proof of death; empty if all are back."""
 
     quorum_id: int
     names: tuple[str, ...]
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
-    """To the ranks: why there is no next quorum yet."""
+    """Tell the ranks why the next quorum has not formed yet."""
 
     reason: str
 
 
 class Leave(msgspec.Struct, frozen=True, tag="leave"):
-    """To the ranks: an operator asks this group to leave, at the next boundary (`drain`) or now (`evict`).
+    """Tell the ranks to leave the job.
 
-    Or the others have `finished`, and there is nothing left to do.
+    The reason is an operator's request, for the next step boundary (`drain`) or for now (`evict`), or that
+    the other members have `finished`.
     """
 
     what: str
 
 
 RankEffect: TypeAlias = Offer | AbortWork | Suspects | Waiting | Leave
-"""What the ranks are to be told."""
+"""The messages from the state machine to the ranks."""
 
 Effect: TypeAlias = Hold | Depart | PutAbort | PutQuorum | WatchTickets | AckControl | RankEffect

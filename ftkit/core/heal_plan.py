@@ -1,6 +1,6 @@
-"""Read from a quorum what one member has to do in it: its rank, who heals, and from whom.
+"""Derive a member's role in a quorum: its rank, which members heal, and which members are the sources.
 
-Pure: every member computes the same plan from the same quorum and the same versions.
+The module is pure: every member computes the same plan from the same quorum and the same versions.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from ftkit.core.model import FRESH, Quorum, Version
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """One member's part in a quorum."""
+    """One member's role in a quorum."""
 
     quorum_id: int
     replica_rank: int
     num_replicas: int
     version: Version
-    """The highest version of the quorum: the state that all start from."""
+    """The highest version in the quorum. All members continue from this state."""
     sources: tuple[str, ...]
-    """Replica ids that hold this state and serve it; all of them, for striping."""
+    """The replica ids that hold this state. All of them serve it, so that the transfer can be striped."""
     healing: tuple[str, ...]
-    """Replica ids that must receive it."""
+    """The replica ids that must receive this state."""
     heals: bool
-    """Whether this member is one of `healing`."""
+    """Whether this member is in `healing`."""
     drifted: tuple[str, ...] = ()
-    """Those of `healing` that are at this version, too, but hold other bits than the sources."""
+    """The members in `healing` that have this version, but whose state has diverged from the sources'."""
 
 
 def plan(
@@ -38,13 +38,15 @@ def plan(
     new: Collection[str] = (),
     init_sync: bool = True,
 ) -> Plan:
-    """Compute the part of `replica_id` in `quorum`.
+    """Compute the role of `replica_id` in `quorum`.
 
-    `versions` are what the members hold now, in the order of their seats; by default what the quorum says.
+    `versions` are the members' current versions, in the order of their seats. The default is the versions
+    that the quorum records. With `init_sync`, members that start together receive the initial state of the
+    first member.
+
     `new` names the members that have not trained since they started. If such a member has the highest
     version, it has loaded a checkpoint, which may lack parts of the live state. It therefore heals if a
     member that has trained holds the same version.
-    With `init_sync`, members that start together take the initial state of the first of them.
 
     Raises:
         KeyError: `replica_id` is not a member of the quorum.

@@ -1,6 +1,6 @@
-"""Judge a quorum by what was seen: may it begin for this member, is it over, whose keys are missing?
+"""Answer questions about a quorum from the cached view of etcd, such as whether it has ended.
 
-Pure questions about `Seen`; what follows from the answers is the machine's business.
+The functions are pure. The state machine decides what follows from their answers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from ftkit.core.seen import Seen
 
 
 def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, frozen: bool) -> str | None:
-    """Say why the current quorum, which names this member, is over before it has begun, or None."""
+    """Return why this member must decline the current quorum, which includes it, or None."""
     seat = seen.seat(replica_id)
     if frozen:
         return "it is frozen"
@@ -27,9 +27,10 @@ def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, fro
 
 
 def is_superseded(quorum: Quorum, newest: Quorum | None, *, goes_on: bool) -> bool:
-    """Say whether a quorum is over as there is a newer one; `goes_on`: this member is to be in that.
+    """Return whether a newer quorum has ended `quorum`.
 
-    One that is formed while its members train on ends nothing, until they enter it.
+    A planned quorum does not end the running quorum until the members enter it. `goes_on` says whether this
+    member takes part in that planned change.
     """
     if newest is None or newest.id <= quorum.id:
         return False
@@ -39,9 +40,10 @@ def is_superseded(quorum: Quorum, newest: Quorum | None, *, goes_on: bool) -> bo
 def end_of(
     seen: Seen, replica_id: str, quorum: Quorum, following: Quorum | None = None, *, leaving: bool = False
 ) -> str | None:
-    """Say why a quorum that the ranks are in, or are about to enter, is over, or None.
+    """Return why a quorum that the ranks are in, or are about to enter, has ended, or None.
 
-    `following` is the one that they enter next: whom that leaves out may leave.
+    `following` is the quorum that the ranks enter next. A member that it excludes may leave without ending
+    the running quorum.
     """
     newest = seen.quorum
     if newest is not None and is_superseded(
@@ -58,23 +60,23 @@ def end_of(
 
 
 def is_over(seen: Seen, abort: Abort) -> bool:
-    """Say whether the members know that this quorum is over, or have gone on from it."""
+    """Return whether the members know that the aborted quorum has ended, or have already moved on."""
     newest, stands = seen.quorum, seen.abort
     gone_on = newest is not None and newest.id > abort.epoch and not 0 < newest.after <= abort.epoch
     return gone_on or (stands is not None and stands.epoch >= abort.epoch)
 
 
 def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
-    """Say whether the others have gone on from a quorum without this member."""
+    """Return whether the other members have continued from `quorum` without this member."""
     newest = seen.quorum
     gone_on = newest is not None and newest.id > quorum.id and newest.after != quorum.id
     return gone_on and seen.seat(replica_id) is None
 
 
 def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
-    """Say whether members are at work who know nothing of this quorum: etcd has lost it meanwhile.
+    """Return whether etcd has lost the quorum `last`, and members that do not know it are training.
 
-    They may have counted up to its very number.
+    Their quorum may have the same id as `last`.
     """
     newest = seen.quorum
     if last is None or newest is None or newest.id > last.id or seen.is_current(last):
@@ -83,16 +85,17 @@ def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
 
 
 def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
-    """Say whether training came to its end while this group was away.
+    """Return whether the job has finished while this group was away.
 
-    Begun anew, it would do everything again, alone, and perhaps save the result over that of the others. Who
-    is live and still at work, or further, is joined; all others who ask have nothing left to do, either. Who
-    was in the last quorum has only missed its last vote, and goes on to the end of its script.
+    Such a group would otherwise repeat all training alone, and might overwrite the result. It may still join
+    a live member that is training or that has reached the final step. A member of the last quorum has at most
+    missed the last vote, and continues to the end of its script.
     """
     finished = seen.finished
     if finished is None or want.version.step > finished.version.step:
         return False
-    if want.version.step == finished.version.step and not run.is_told:  # by hand, to train on from there
+    # A user has started it by hand to train longer.
+    if want.version.step == finished.version.step and not run.is_told:
         return False
     if want.left >= finished.version.epoch:
         return False
@@ -135,6 +138,6 @@ def _may_train_on(ticket: Ticket, finished: Finished, run: Run) -> bool:
 
 
 def suspects(seen: Seen, replica_id: str, quorum: Quorum) -> tuple[str, ...]:
-    """Name the other members of a quorum who do not hold their keys; they may live all the same (I7)."""
+    """Return the other members of a quorum whose keys are missing. They may still be alive (I7)."""
     doubtful = [seat for seat in seen.in_doubt(quorum) if seat.replica_id != replica_id]
     return tuple(seat.replica_id for seat in doubtful if not is_live(seen, seat))

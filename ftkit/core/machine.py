@@ -1,13 +1,12 @@
-"""A replica group's state machine: absorbs what its keeper hears, returns what should be made true.
+"""Run a replica group's state machine, which turns the keeper's events into effects.
 
-Pure: no I/O, no threads, time is an argument. The same machine runs in the keeper and in the simulation.
+The module is pure: it has no I/O or threads, and time is an argument. The same state machine runs in the
+keeper and in the simulation. A group is in one of four states:
 
-A group is in one of four conditions:
-
-    absent    not all ranks are connected, or the group was frozen: holds no keys
-    running   in a quorum; its ranks train, and may know the quorum that they enter next (`following`)
-    wanting   its ranks stand at a boundary: it holds a ticket until a quorum names it
-    gone      the proof of death is written, or on its way
+    absent    Not all ranks are connected, or the group is frozen. It holds no keys.
+    running   The ranks train in a quorum, and may already know its planned successor (`following`).
+    wanting   The ranks are at a step boundary. The group holds a ticket until a quorum includes it.
+    gone      The proof of death has been written, or is being written.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ from ftkit.core.seen import ENTER_S, RECORD_GRACE_S, RETRY_S, Repeater, Seen
 
 
 class Member:
-    """The machine of one replica group; see the module's docstring."""
+    """The state machine of one replica group; see the module's docstring."""
 
     def __init__(self, replica_id: str, incarnation: str, policy: Policy) -> None:
-        """Begin absent."""
+        """Start in the state `absent`."""
         self.replica_id = replica_id
         self.incarnation = incarnation
         self.policy = policy
@@ -48,11 +47,14 @@ class Member:
         self.record: Record | None = None
         self.running: Quorum | None = None
         self.inside = False
-        """Whether the ranks are in the running quorum; if not, they wait until its other members enter it."""
+        """Whether the ranks are in the running quorum.
+
+        If not, they wait for its other members to enter it.
+        """
         self.first_version: Version | None = None
-        """What the first step that was committed in the running quorum has led to; None before that."""
+        """The version after the first step that the running quorum committed; None before that step."""
         self.following: Quorum | None = None
-        """The quorum after the running one; the ranks may have entered it already."""
+        """The planned successor of the running quorum. The ranks may have entered it already."""
         self._entered: ev.Entered | None = None
         self.want: ev.Want | None = None
         self.leaving = self.was_asked = False
@@ -61,18 +63,18 @@ class Member:
         self.departed: Departed | None = None
         self.gone = self.frozen = self.silent = False
         self._yields = 0.0
-        """Until when this member, which stood still, leaves the lead to others (I9); 0: it does not."""
+        """The time until which this member, after a suspension, lets other members lead (I9); otherwise 0."""
         self._is_past = False
-        """Others have begun anew meanwhile: what this member knows of quorums is of another life."""
+        """Whether other members have restarted the job, so that this member's quorums are obsolete."""
         self._heard = 0
         self._held: tuple[bool, Ticket | None] = (False, None)
         self._occasion = 0
         self._abort: Abort | None = None
         self._proposing = Proposing(replica_id, policy)
         self._over: dict[int, bool] = {}
-        """The running or the following quorum, once it is over: whether the others have gone on alone."""
+        """For the running and the following quorum, once ended: whether this member was excluded."""
         self._failed: ev.Failed | None = None
-        """What a rank has said of a quorum."""
+        """The last failure of a quorum that a rank has reported."""
         self._run_of = Run()
         self._finished: Finished | None = None
         self._suspects: dict[int, tuple[str, ...]] = {}
@@ -84,9 +86,10 @@ class Member:
     # -- events ------------------------------------------------------------------------------------
 
     def handle(self, *events: ev.Event, now: float) -> list[ev.Effect]:
-        """Absorb events that have come together, and return what should now be made true outside.
+        """Handle events that arrived together, and return the effects that should now be carried out.
 
-        A reaction looks at all members, a change only at one: so many changes are cheap in a large job.
+        Recording a change touches one member, whereas reacting examines all members. Handling many changes at
+        once is therefore cheap in a large job.
         """
         for event in events:
             self._absorb(event, now)
@@ -102,7 +105,7 @@ class Member:
             self.record, self._run_of = event.record, event.run
             if event.running is not None:
                 self._run(event.running)
-                self._yields = now + self.policy.takeover_after  # for how long was no keeper here?
+                self._yields = now + self.policy.takeover_after  # the group may have had no keeper for long
         elif isinstance(event, ev.Want):
             self._on_want(event)
         elif isinstance(event, ev.Entered):
@@ -140,7 +143,7 @@ class Member:
         return self._wake
 
     def _notice_own_keys(self, event: ev.Listed | ev.Changed) -> None:
-        """A vanished member key (lease expired, etcd wiped) is put again, with the ticket."""
+        """Rewrite the member key and the ticket if the key has vanished (expired lease or wiped etcd)."""
         if event.section != "members" or not self._held[0]:
             return
         own = self.seen.members.get(self.replica_id)
@@ -149,7 +152,7 @@ class Member:
             self._hold_anew(lost=True)
 
     def _run(self, quorum: Quorum) -> None:
-        """The ranks are in this quorum, or are about to be."""
+        """Record that the ranks are in this quorum, or are about to enter it."""
         self.running = self.last_quorum = quorum
         self.inside, self.first_version, self.following = quorum.after == 0, None, None
         self._heard = max(self._heard, quorum.id)
@@ -168,7 +171,8 @@ class Member:
         if want.failed:
             self._end_quorum(want.failed)
         self.running = self.following = self.first_version = None
-        quorum = self.seen.quorum if self.ticket is None else None  # else it has left that, too
+        # With a ticket it has left that quorum, too.
+        quorum = self.seen.quorum if self.ticket is None else None
         self.want = want
         self._renew_ticket()
         if (
@@ -180,7 +184,7 @@ class Member:
             self.ticket = msgspec.structs.replace(self.ticket, epoch=quorum.id)
 
     def _renew_ticket(self) -> None:
-        """Ask for a quorum above all that this member has heard of, and so tell the others of those."""
+        """Request a quorum above all that this member knows, which also tells the others about them."""
         want = self.want or ev.Want(version=self.first_version or FRESH)
         self._heard = max(self._heard, quorum_id(self.seen), want.version.epoch)
         self.ticket = Ticket(
@@ -198,9 +202,9 @@ class Member:
         self._hold_anew()
 
     def _end_quorum(self, why: str) -> None:
-        """End the quorum that the ranks are in, for all its members, and the one that follows it.
+        """Abort the quorum that the ranks are in, and its planned successor, for all their members.
 
-        One who waits to join ends nothing: the others go on without it.
+        A replica that is still waiting to join aborts nothing. The other members continue without it.
         """
         if self.running is not None and self.inside:
             self._leave_in_error((self.following or self.running).id, why)
@@ -237,12 +241,12 @@ class Member:
     # -- reactions ---------------------------------------------------------------------------------
 
     def _react(self, now: float) -> list[ev.Effect]:
-        """Compare what is with what should be; each part adds its effects."""
+        """Compare the actual state with the desired state, and collect the effects that close the gap."""
         self._wake, self._now = None, now
         out = self._out = []
         if self.gone:
             return out
-        if self.departed is not None:  # the proof of death ends the quorum, too, unless the others know
+        if self.departed is not None:  # the proof of death also aborts the quorum, unless that is known
             self._emit("depart", ev.Depart(self.departed, self._missing_abort(), self._finished))
             return out
         if self.seen.is_complete():
@@ -253,7 +257,7 @@ class Member:
                 self._watch_over(self.running)
             if not self._restore_quorum():
                 self._propose()
-        self._keep_keys()  # last, for the others may have renewed the ticket
+        self._keep_keys()  # this comes last, because the steps above may renew the ticket
         abort = self._missing_abort()
         if abort is not None:
             self._emit("abort", ev.PutAbort(abort))
@@ -264,7 +268,10 @@ class Member:
         self._wake = when if self._wake is None else min(self._wake, when)
 
     def _emit(self, slot: str, effect: ev.Effect, *, once: bool = False) -> None:
-        """Emit an effect if it is due, and come back to repeat it; `once`: the ranks, who lose nothing."""
+        """Emit an effect if it is due, and schedule its repetition.
+
+        `once` is for messages to the ranks, which cannot be lost and are not repeated.
+        """
         if self._repeat.due(slot, effect, self._now, once=once):
             self._out.append(effect)
         if not once:
@@ -277,17 +284,18 @@ class Member:
             if self._held[0]:
                 self._emit("hold", ev.Hold(None, None))
             return
-        # In a quorum the old ticket may stand, if it does: nothing is written. A key that is put again
-        # stands without it, since in a wiped etcd (I8) it would look like one for the next quorum.
+        # While the member is in a quorum, its old ticket may remain, so nothing is written. A member key that
+        # is rewritten comes without the ticket, which in a wiped etcd (I8) would look like a request for the
+        # next quorum.
         if not self._held[0] or (self.ticket is not None and self._held[1] != self.ticket):
             self._emit("hold", ev.Hold(self.record, self.ticket, self._occasion))
 
     # -- from one quorum to the next ----------------------------------------------------------------
 
     def _take_quorum(self) -> None:
-        """Hand the ranks a quorum that is new to them; decline one that cannot work here."""
+        """Offer a new quorum to the ranks, or decline it if it cannot work for this member."""
         quorum = self.seen.quorum
-        if quorum is None or self.silent:  # entered on old knowledge, it would fail in its first step
+        if quorum is None or self.silent:  # with a stale view its first step would fail
             return
         if self.want is not None:
             if self.ticket is not None and quorum.id >= self.ticket.epoch:
@@ -295,7 +303,7 @@ class Member:
             return
         running, entered = self.running, self._entered
         if running is not None and entered is not None and running.id < entered.quorum_id == quorum.id:
-            self._run(quorum)  # the keeper before this one had offered it
+            self._run(quorum)  # the previous keeper had offered it
             self._on_entered(entered)
         elif running is None or quorum.id <= (self.following or running).id or running.id in self._over:
             return
@@ -305,7 +313,7 @@ class Member:
                 self.following = quorum
                 self._heard = max(self._heard, quorum.id)
                 self._offer(quorum)
-        elif quorum.after == running.after and not self.inside:  # the others enter this one instead
+        elif quorum.after == running.after and not self.inside:  # the others enter this quorum instead
             if self._now < self.seen.quorum_since + ENTER_S:
                 self._sleep_until(self.seen.quorum_since + ENTER_S)
                 return
@@ -319,7 +327,7 @@ class Member:
         self._out.append(ev.Offer(quorum=quorum, records=self.seen.records(quorum)))
 
     def _answer(self, want: ev.Want, quorum: Quorum) -> None:
-        """The ranks have asked for a quorum, and this is one."""
+        """Accept or decline a quorum that has formed after the ranks requested one."""
         if not quorum.names(self.replica_id, self.incarnation):
             self._renew_ticket()
             return
@@ -331,14 +339,14 @@ class Member:
         if not self._knows_all(quorum):
             return
         self.want = self.ticket = None
-        if self._is_past:  # what it had to leave bore a number that the others use anew
+        if self._is_past:  # its abort names a quorum id that the other members now reuse
             self._abort = None
         self._yields, self._is_past = 0.0, False
         self._run(quorum)
         self._offer(quorum)
 
     def _knows_all(self, quorum: Quorum) -> bool:
-        """Say whether all members' records are here; who waits in vain declines the quorum."""
+        """Return whether the records of all members are known. Decline the quorum if they do not arrive."""
         unknown = [s.replica_id for s in self.seen.in_doubt(quorum) if not is_live(self.seen, s)]
         if not unknown:
             return True
@@ -351,14 +359,17 @@ class Member:
         return False
 
     def _hold_anew(self, *, lost: bool = False) -> None:
-        """What was written, or is about to be, does not count any more; `lost`: not even the member key."""
+        """Invalidate all past and pending writes of the keys.
+
+        `lost` means that the member key is gone, too.
+        """
         if lost:
             self._held = (False, None)
         self._occasion += 1
         self._repeat.clear("hold")
 
     def _yield(self) -> None:
-        """I9: if etcd has lost this member's quorum meanwhile and others train anew, theirs counts."""
+        """Give way to members that have restarted the job after etcd lost this member's quorum (I9)."""
         if 0 < self._yields < math.inf:
             self._sleep_until(self._yields)
         self._is_past = self._is_past or has_begun_anew(self.seen, self.last_quorum)
@@ -369,30 +380,31 @@ class Member:
             self._over[running.id] = True
             self._out.append(ev.AbortWork(running.id, "the others have begun anew meanwhile", left_out=True))
         elif want is not None and want.version > BROKEN:
-            self.want = msgspec.structs.replace(want, version=BROKEN, left=0)  # so that it heals
+            self.want = msgspec.structs.replace(want, version=BROKEN, left=0)  # it must heal
             self._renew_ticket()
 
     def _restore_quorum(self) -> bool:
-        """I8: when etcd has lost the quorum (it was wiped), put it back, unless it may be an old one (I9)."""
+        """Write the quorum back if etcd was wiped (I8), unless the quorum may be obsolete (I9)."""
         last, seen = self.last_quorum, self.seen.quorum
         if last is None or self._yields or self._is_past or (seen is not None and seen.id > last.id):
             return False
-        last = msgspec.structs.replace(last, after=0)  # who reads it now may know another quorum before it
+        last = msgspec.structs.replace(last, after=0)  # its readers may know a different predecessor
         if seen is not None and seen.id == last.id:
             if seen.seats == last.seats:
                 return False
-            # Newcomers were faster, and their quorum happens to have our number: go on above it.
+            # Joining replicas were faster, and their quorum has the same id as ours. Continue with a higher
+            # id.
             last = msgspec.structs.replace(last, id=last.id + 1, restored=True)
         self._emit("restore", ev.PutQuorum(last, self.seen.quorum_revision))
         return True
 
     def _watch_over(self, running: Quorum) -> None:
-        """Find out whether the running quorum or the following one is over, or has a member in doubt."""
+        """Check whether the running or the following quorum has ended, or lacks a member's key."""
         for quorum in (running, self.following):
             if quorum is None:
                 continue
             left_out = is_left_out(self.seen, self.replica_id, quorum)
-            if self._over.get(quorum.id) in (True, left_out):  # the ranks know that
+            if self._over.get(quorum.id) in (True, left_out):  # the ranks already know
                 continue
             why = end_of(self.seen, self.replica_id, quorum, self.following, leaving=self.leaving)
             if self._failed is not None and self._failed.quorum_id == quorum.id:
@@ -407,14 +419,14 @@ class Member:
                 self._doubt(quorum)
 
     def _doubt(self, quorum: Quorum) -> None:
-        """Tell the ranks whose keys have vanished without proof of death."""
+        """Tell the ranks which member keys have vanished without proof of death."""
         missing = suspects(self.seen, self.replica_id, quorum)
         if missing != self._suspects.get(quorum.id, ()):
             self._suspects[quorum.id] = missing
             self._out.append(ev.Suspects(quorum.id, missing))
 
     def _at_work(self) -> AtWork | None:
-        """Return the quorum in which the ranks train, once all its members do."""
+        """Return the quorum in which the ranks train, once all its members are training."""
         if self.running is None or self.first_version is None or self.running.id in self._over:
             return None
         return self.running, self.first_version
@@ -430,7 +442,7 @@ class Member:
             self.seen.forget_tickets()
             self._explain("waiting for the next quorum" + (f", which {order[0]} forms" if order else ""))
             return
-        if "tickets" not in self.seen.listed or self.silent:  # I3: on old knowledge nobody is given up
+        if "tickets" not in self.seen.listed or self.silent:  # I3: a stale view must not evict a member
             return
         if self.want is not None and has_finished(self.seen, self.replica_id, self.want, self._run_of):
             self._emit("finished", ev.Leave("finished"), once=True)
@@ -446,14 +458,15 @@ class Member:
             self._sleep_until(answer.until)
 
     def _explain(self, reason: str) -> None:
-        """Tell the ranks why there is no quorum yet, if they wait for one."""
+        """Tell the ranks why no quorum has formed yet, if they are waiting for one."""
         if self.want is not None and reason and not self.leaving:
             self._emit("waiting", ev.Waiting(reason), once=True)
 
     def _missing_abort(self) -> Abort | None:
-        """Return what is to free those who are at work in the quorum that this member had to leave, or None.
+        """Return the abort that must still be written for a quorum that this member has left, or None.
 
-        On old knowledge it is nothing: the quorum may be one of others who have begun anew (I9).
+        With a stale view the result is None, because the quorum id may now belong to members that have
+        restarted the job (I9).
         """
         if self._abort is None or self.silent or self._is_past or is_over(self.seen, self._abort):
             return None

@@ -1,7 +1,8 @@
-"""The values that members, keepers and proposers exchange.
+"""Define the values that members, keepers and proposers exchange.
 
-Pure data: no clock, no I/O, no threads. Each value is frozen; those that are stored under etcd are
-encoded as JSON by `msgspec`, unknown fields are ignored, so that versions of ftkit can be mixed.
+The module holds pure data, with no clock, I/O or threads. Every value is frozen. Values that are stored in
+etcd are encoded as JSON by `msgspec`. Unknown fields are ignored, so that other versions of ftkit can read
+them.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ ANY_SHAPE = "[?]"
 
 
 class Version(NamedTuple):
-    """Names one state: the quorum in which its last step was committed, and how many steps are.
+    """The name of one state: the quorum that committed its last step, and the number of committed steps.
 
-    Compared as a pair, quorum first (I4).
+    Versions are compared as pairs, with the quorum first (I4).
     """
 
     epoch: int
@@ -41,11 +42,11 @@ FRESH = Version(0, 0)
 """The version of a member that has just built its model."""
 
 BROKEN = Version(-1, 0)
-"""The version of a member whose state is half written: below all others, never a source (I5)."""
+"""The version of a partly written state. It is lower than all others, and is never a source (I5)."""
 
 
 class Seat(NamedTuple):
-    """A member's place in a quorum: its identity, and the version that it had for certain at that time."""
+    """A member's entry in a quorum: its identity, and a version it had reached when the quorum formed."""
 
     replica_id: str
     incarnation: str
@@ -53,7 +54,7 @@ class Seat(NamedTuple):
 
 
 class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One agreed membership; `seats` is sorted by replica id, the index is the replica rank."""
+    """One agreed set of members. `seats` is sorted by replica id, and the index is the replica rank."""
 
     id: int
     seats: tuple[Seat, ...]
@@ -61,11 +62,12 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     reason: str = ""
     restored: bool = False
-    """Put back into a wiped etcd over an unrelated quorum of the same number (I8)."""
+    """Whether it was written back to a wiped etcd, over an unrelated quorum with the same id (I8)."""
     after: int = 0
-    """The quorum whose members went on training while this one was formed, and enter it at a vote of theirs.
+    """For a planned change, the id of the quorum whose members keep training while this quorum forms.
 
-    0: its members had all left the quorum before, and waited for this one.
+    They enter this quorum at one of their votes. The value is 0 if all members had left their previous quorum
+    and were waiting.
     """
     finished_at: int | None = None
     """The job's final step, if the job had finished before this quorum formed.
@@ -82,54 +84,54 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return next((s for s in self.seats if s.replica_id == replica_id), None)
 
     def names(self, replica_id: str, incarnation: str) -> bool:
-        """Say whether this very incarnation is a member."""
+        """Return whether this exact incarnation is a member."""
         seat = self.seat(replica_id)
         return seat is not None and seat.incarnation == incarnation
 
 
 _TIME_ZERO = 1_735_689_600
-"""The year 2025, in seconds since 1970."""
+"""The start of the year 2025, in seconds since 1970."""
 
 
 def number_by_time(unix_s: float) -> int:
-    """Return a number for a quorum that is above all earlier ones of the job, though nobody knows those.
+    """Return a quorum id that is higher than all earlier ids of the job, without knowing them.
 
-    A job that goes on from a checkpoint in an etcd without its quorums would otherwise reuse ids (I9). They
-    are tenths of seconds: no job forms quorums as fast for long.
+    A job that resumes from a checkpoint with an empty etcd would otherwise reuse ids (I9). The id counts
+    tenths of a second, and no job forms quorums that fast for long.
     """
     return int(10 * (unix_s - _TIME_ZERO))
 
 
 def newest_quorums(by_quorum: Mapping[int, T]) -> dict[int, T]:
-    """Keep what is known of the newest few quorums, between whose numbers there may be a wide gap."""
+    """Keep only the entries of the newest few quorums, whose ids may be far apart."""
     return {number: by_quorum[number] for number in sorted(by_quorum)[-4:]}
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`members/<replica_id>`: who a live member is and where to reach it."""
+    """The value of `members/<replica_id>`: the identity and the addresses of a live member."""
 
     replica_id: str
     incarnation: str
     host: str = ""
     pid: int = 0
     rendezvous: str = ""
-    """host:port#key of the store that this member offers for rendezvous."""
+    """The address (host:port#key) of the store that this member offers for the rendezvous."""
     transports: tuple[str, ...] = ()
-    """Transport address of each group rank."""
+    """The transport address of each rank of the group."""
     fingerprint: str = ""
-    """Digest of the model's names, shapes and dtypes; empty when unknown."""
+    """A hash of the names, shapes and dtypes of the model's parameters; empty if unknown."""
     cut: str = ""
-    """Digest of how the ranks of the group divide the model; empty where all groups must do it alike."""
+    """A hash of the group's sharding layout; empty if all groups must use the same layout."""
     user_data: dict[str, str] = {}
     training: int = 0
-    """Which one it is of those that the script makes one after the other, from 0."""
+    """The index, from 0, of this training among those that the script runs one after another."""
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`tickets/<replica_id>`: a request to enter a quorum numbered `epoch` or higher.
+    """The value of `tickets/<replica_id>`: a request to enter a quorum whose id is at least `epoch`.
 
-    It also promises that it has left all lower quorums, and never again votes in one of them; unless it is
-    `leaving`: then it goes on until a quorum without it has been formed.
+    The holder also promises that it has left all lower quorums and will never vote in them again. A holder
+    that is `leaving` is the exception: it keeps training until a quorum without it has formed.
     """
 
     replica_id: str
@@ -139,20 +141,20 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     leaving: bool = False
     shrink_only: bool = False
     few_will_do: bool = False
-    """Its holder has yet to come to where newcomers may join.
+    """Whether the holder has not yet reached the point in its loop at which replicas may join.
 
     Until then a quorum may have fewer members than `min_replicas`, and commits nothing.
     """
     unreached: tuple[str, ...] = ()
-    """Live members of the last quorum that came to nothing whose machines this member could not reach."""
+    """The live members whose hosts this member could not reach when the last quorum failed to connect."""
     stood_still: bool = False
-    """Its holder was stopped for long, and others may have gone on from the state that it has."""
+    """Whether the holder was suspended for so long that other members may have trained past its state."""
     trains_since: int | None = None
     """The step since which the holder has made every step itself; None if it has not trained yet."""
 
 
 class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`abort`: this quorum is over, with all before it; who says so and why."""
+    """The value of `abort`: this quorum and all earlier ones have ended, who reported that, and why."""
 
     epoch: int
     by: str = ""
@@ -160,24 +162,27 @@ class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`departed/<replica_id>`: the proof that an incarnation is dead or has left."""
+    """The value of `departed/<replica_id>`: the proof that an incarnation has died or left."""
 
     replica_id: str
     incarnation: str
     how: str = ""
-    """`exit 1`, `SIGKILL`, `left`, `evicted` …"""
+    """For example `exit 1`, `SIGKILL`, `left` or `evicted`."""
     host: str = ""
     version: Version = FRESH
     earlier: str = ""
-    """The incarnation before it that is in the current quorum: it was gone when this one took its name."""
+    """An earlier incarnation in the current quorum, which was dead when this one took its name."""
 
     def proves(self, incarnation: str) -> bool:
-        """Say whether this incarnation is gone."""
+        """Return whether this value proves that `incarnation` has ended."""
         return incarnation in (self.incarnation, self.earlier)
 
 
 class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`finished`: training has come to its own end. It stands until members begin anew, leases or not."""
+    """The value of `finished`: training has reached its end.
+
+    The key has no lease. It exists until a quorum trains again.
+    """
 
     version: Version
     run_id: str = ""
@@ -189,39 +194,42 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the launcher of a process says of the run that it belongs to."""
+    """The run that a process belongs to, according to its launcher."""
 
     id: str = ""
-    """Equal for all members of a run, and for one that is started again; empty when nobody says."""
+    """An id that is the same for all members of a run, also after a restart; empty if none is known."""
     launched: float = 0.0
-    """Without an id: when the `ftkit launch` began that has started it (seconds since 1970), or 0."""
+    """If there is no id: the start time of the process's `ftkit launch`, in seconds since 1970, or 0."""
     training: int = 0
-    """As in `Record`: who has come to the next one was there when the last one was finished."""
+    """See `Record.training`. A process in a later training was present when the earlier one finished."""
 
     @property
     def is_told(self) -> bool:
-        """Whether anybody says which run it is."""
+        """Whether a launcher or the user has identified the run."""
         return bool(self.id or self.launched)
 
     def has_ended(self, finished: Finished) -> bool:
-        """Say whether this run has finished, and not one before it; if nobody says, it is the last one."""
+        """Return whether `finished` belongs to this run.
+
+        An unidentified run counts as the most recent run.
+        """
         if self.training > finished.training:
             return False
         return self.id == finished.run_id if self.id else self.launched < finished.time
 
 
 class Control(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`control/<what>/<replica_id>`: an operator's request; deleted when it is acknowledged."""
+    """The value of `control/<what>/<replica_id>`: an operator's request, deleted when it is acknowledged."""
 
     what: str
-    """`drain` or `evict`."""
+    """Either `drain` or `evict`."""
     replica_id: str
     by: str = ""
     time: float = 0.0
 
 
 class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`config`: what all members of a job must share."""
+    """The value of `config`: the settings that all members of a job must share."""
 
     schema: int = 1
     """The `SCHEMA` of the first member. The releases with version 1 did not store it."""
@@ -231,27 +239,27 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     start_timeout: float = 60.0
     """The first member's values, for `ftkit status`. The members do not have to agree on these two."""
     group_world_size: int = 1
-    """0: each group has as many ranks as it likes."""
+    """The number of ranks of each group; 0 if the groups may have different numbers."""
     outage_grace: float = 60.0
     takeover_after: float = 90.0
-    """I3: what one member waits for, the others rely on."""
+    """Each member relies on the others to wait this long (I3)."""
     digest_every: int = 0
     token: str = ""
-    """Secret that authenticates the members to each other; generated by the first member."""
+    """The secret with which the members authenticate each other. The first member generates it."""
     token_sha256: str = ""
-    """Set instead of `token` when the user gave one (`FTKIT_TOKEN`)."""
+    """The hash of the token, which is stored instead of `token` if the user has set `FTKIT_TOKEN`."""
     fingerprint: str = ""
-    """Digest of the model of the first member."""
+    """The fingerprint of the first member's model."""
     layout: tuple[str, ...] = ()
-    """What the fingerprint digests, so that a difference can be named: `name shape dtype` of each tensor."""
+    """The input of the fingerprint (`name shape dtype` per parameter), so that a difference can be named."""
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """The limits under which `decide` and the machine work; all times in seconds."""
+    """The limits under which `decide` and the state machine work. All times are in seconds."""
 
     min_replicas: int = 1
     max_replicas: int = 0
-    """0: no limit. Members over the limit wait as spares."""
+    """0 means no limit. Members above the limit wait as spares."""
     expected_replicas: int = 0
     start_timeout: float = 60.0
     """The first quorum of a run waits this long for `expected_replicas` members (I12)."""

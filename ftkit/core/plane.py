@@ -1,9 +1,9 @@
-"""Say which ranks of a quorum's members average and vote together: a plane.
+"""Determine which ranks of a quorum's members average and vote together. Such a set is called a plane.
 
-Usually that are the ranks with one group rank, one from each group. When the groups divide the model in
-different ways, a rank has no counterpart in the others, and all ranks of all groups are one plane.
+A plane usually consists of the ranks with the same group rank, one from each group. If the groups shard the
+model differently, a rank has no counterpart in the other groups, and all ranks of all groups form one plane.
 
-Pure: every rank reads the same from the same quorum and the same records.
+The module is pure: every rank derives the same planes from the same quorum and the same records.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from ftkit.core.model import Quorum, Record
 
 
 class Plane(msgspec.Struct, frozen=True, kw_only=True):
-    """The ranks that meet, and this one's place among them."""
+    """A set of ranks that communicate across the replica groups, and this rank's position in it."""
 
     name: str
     rank: int
     size: int
     groups: tuple[range, ...] = ()
-    """Where the groups divide the model in different ways: the places of each group's ranks."""
+    """If the groups shard the model differently: the positions of each group's ranks in the plane."""
     group: int = 0
-    """Which of them is this rank's."""
+    """The index of this rank's group in `groups`."""
 
     @property
     def speaks(self) -> bool:
-        """Whether this rank speaks for its group, where one of each is enough."""
+        """Whether this rank represents its group in operations that need only one rank of each group."""
         return not self.groups or self.rank == self.groups[self.group].start
 
 
 def plane_of(quorum: Quorum, records: Mapping[str, Record], replica_id: str, group_rank: int) -> Plane:
-    """Return the plane of one rank of a member of the quorum."""
+    """Return the plane of one rank of one member of the quorum."""
     ids = [seat.replica_id for seat in quorum.seats]
     own = ids.index(replica_id)
     if len({records[name].cut for name in ids}) == 1:

@@ -1,7 +1,8 @@
-"""Decide on planned changes: a quorum with newcomers, or without those who leave, while all others train on.
+"""Decide on planned changes, in which replicas join or leave while the other members keep training.
 
-Its members need no ticket. They meet while they compute, and enter it at the first vote in which all of them
-are ready to, whatever the length of a step. Pure, like `quorum`, which decides when the members have stopped.
+The remaining members need no ticket. They connect to each other while they compute, and enter the new quorum
+at the first vote in which all of them are ready, however long a step takes. The module is pure, like
+`quorum`, which decides when the members have stopped training.
 """
 
 from __future__ import annotations
@@ -10,21 +11,20 @@ from ftkit.core.model import Policy, Quorum, Seat, Ticket, Version
 from ftkit.core.quorum import Propose, View, Wait, describe, is_live, next_id, obituary, standing_ticket
 
 UNSEEN_S = 1.0
-"""How long the key of a newcomer may be missing before it is given up; the watch of the keys may be late."""
+"""How long a joining replica's key may be missing before it is dropped, since the watch may lag."""
 
 
 PAUSE_S = 1.0
-"""Newcomers wait until the running quorum is this old: a job that grows fast is not interrupted for each."""
+"""The minimum age of a quorum before replicas join, so that a fast-growing job admits them in batches."""
 
 
 def follow(
     view: View, running: Quorum, version: Version, policy: Policy, now: float, *, begun: float = 0.0
 ) -> Propose | Wait:
-    """Say who shall be in the quorum after `running`, all of whose members have reached `version`.
+    """Choose the members of the quorum that follows `running`.
 
-    `begun` is when they had, by the caller's own clock.
-
-    One such quorum at a time: while it can still be entered, whoever asks next waits for the one after it.
+    All members of `running` had reached `version` at the time `begun`, by the caller's clock. Only one
+    planned quorum exists at a time: while it can still be entered, later requests wait for its successor.
     """
     current = view.quorum
     if current is None or current.id < running.id:
@@ -35,7 +35,7 @@ def follow(
     inside = {(s.replica_id, s.incarnation) for s in running.seats}
     out = [r for r, t in asking.items() if (r, t.incarnation) in inside and not t.leaving]
     missing = [s.replica_id for s in running.seats if not is_live(view, s)]
-    if out or missing:  # the quorum is over, or all go on with who has vanished (I7)
+    if out or missing:  # the quorum has ended, or continues with a member whose key has vanished (I7)
         return Wait(reason=f"{[*out, *missing][0]} has left quorum {running.id}")
     staying = [s._replace(version=version) for s in running.seats if not _leaves(view, s)]
     waiting = [s for s in current.seats if s[:2] not in inside]
@@ -46,7 +46,7 @@ def follow(
 
     newcomers, until = _newcomers(view, asking, staying, policy, now, begun)
     saved = max((s.version.step for s in newcomers if s.version.epoch == running.id), default=-1)
-    if saved >= version.step:  # a checkpoint of this very quorum, whose members have gone on since
+    if saved >= version.step:  # a joiner has a checkpoint of this quorum, which has trained on since
         staying = [s._replace(version=Version(running.id, saved + 1)) for s in staying]
     room = policy.max_replicas - len(staying) if policy.max_replicas else len(kept) + len(newcomers)
     seats = tuple(sorted([*staying, *[*kept, *newcomers][: max(room, 0)]]))
@@ -59,7 +59,7 @@ def follow(
 
 
 def _still_waits(view: View, seat: Seat, now: float) -> bool:
-    """Say whether a newcomer is still there; its key may have yet to be seen here."""
+    """Return whether a joining replica is still there. The watch may not have delivered its key yet."""
     if is_live(view, seat):
         return True
     return obituary(view, seat) is None and now < view.gone_since.get(seat.replica_id, now) + UNSEEN_S
@@ -73,9 +73,10 @@ def _leaves(view: View, seat: Seat) -> bool:
 def _newcomers(
     view: View, asking: dict[str, Ticket], staying: list[Seat], policy: Policy, now: float, begun: float
 ) -> tuple[list[Seat], float | None]:
-    """Return who may join now, and when to look again; those who come, or go, together are taken together.
+    """Return the replicas that may join now, and when to check again.
 
-    Who cannot reach a member stays outside (I6): the others would wait for it in vain.
+    Replicas that join or leave at about the same time are handled together. A replica that cannot reach a
+    member is not admitted, because the members would wait for it in vain (I6).
     """
     members = {s.replica_id for s in staying}
     able = {r: t for r, t in asking.items() if t.leaving or not members & set(t.unreached)}

@@ -1,6 +1,6 @@
-"""When a member proposes the next quorum: once the rules allow it, and when its turn has come.
+"""Decide when a member proposes the next quorum: when the rules allow it and it is this member's turn.
 
-Pure: what was seen and the time go in.
+The module is pure. Its inputs are the cached view of etcd and the time.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from ftkit.core.seen import Seen
 AtWork = tuple[Quorum, Version]
 
 PROPOSE_STAGGER_S = 0.1
-"""The second and third proposer wait this much longer each: the first usually does the work."""
+"""The extra delay of the second and of the third proposer. The first proposer usually does the work."""
 
 
 class Proposing:
-    """One member's part in forming quorums."""
+    """One member's role in forming quorums."""
 
     def __init__(self, replica_id: str, policy: Policy) -> None:
-        """Begin without an answer."""
+        """Start without a pending proposal."""
         self._replica_id = replica_id
         self._policy = policy
         self._ready_since: float | None = None
         self._begun = (0, 0.0)
-        """The quorum in which this member trains, and since when."""
+        """The id of the quorum in which this member trains, and the time at which it started to."""
 
     def look(
         self, seen: Seen, at_work: AtWork | None, run: Run, place: int, now: float
     ) -> ev.PutQuorum | Wait:
-        """Return the quorum to put, or why and until when to wait.
+        """Return the quorum to write, or the reason to wait and the time at which to check again.
 
-        `at_work`: the quorum in which this member trains, and what its first step there has led to.
-        `place` is this member's among the proposers.
+        `at_work` is the quorum in which this member trains, with the version after its first step there.
+        `place` is this member's position among the proposers.
         """
         finished_at = None
         if at_work is None:
@@ -64,7 +64,7 @@ class Proposing:
             after=decision.after,
             finished_at=finished_at,
         )
-        by_time = seen.emptied or decision.id > quorum_id(seen) + 1  # somebody knows more quorums than etcd
+        by_time = seen.emptied or decision.id > quorum_id(seen) + 1  # a member knows a later quorum than etcd
         # A planned change may race with a member that finishes, and must not delete its report.
         finished_revision = seen.finished_revision if at_work is None else None
         return ev.PutQuorum(quorum, seen.quorum_revision, decision.absent, by_time, finished_revision)

@@ -1,7 +1,7 @@
 """Decide whether the members that hold a ticket may form the next quorum.
 
-Pure: no clock, no I/O, no threads. The caller says what it saw, since when, and what time it is. A
-"no" carries its reason, and the time at which time alone may turn it into a "yes".
+The module is pure, with no clock, I/O or threads. The caller passes what it has seen, since when, and the
+current time. A refusal carries its reason, and the time at which waiting alone may change the answer.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, 
 NUM_PROPOSERS = 3
 
 MAX_ABSENT = 100
-"""How many members' absence one transaction checks; etcd allows 128 comparisons by default."""
+"""The most absent members that one transaction checks. By default etcd allows 128 comparisons."""
 
 
 class View(msgspec.Struct, kw_only=True):
-    """What a keeper has seen of its job's keys. `Seen` keeps one up to date; the rules only read it."""
+    """A keeper's cached view of its job's keys. `Seen` keeps it up to date, and the rules only read it."""
 
     members: dict[str, Record] = {}
     tickets: dict[str, Ticket] = {}
@@ -29,17 +29,17 @@ class View(msgspec.Struct, kw_only=True):
     quorum: Quorum | None = None
     finished: Finished | None = None
     tickets_seen: dict[str, float] = {}
-    """Since when each ticket has been standing, by the caller's own clock."""
+    """The time at which each valid ticket was first seen, by the caller's clock."""
     gone_since: dict[str, float] = {}
-    """Since when each member of `quorum` that is not live has been missing, by the caller's own clock."""
+    """The time since which each missing member of `quorum` has been missing, by the caller's clock."""
     behind: set[str] = set()
-    """Members of whom `members` may show an incarnation that is older than the one `quorum` names."""
+    """The members for which `members` may show an older incarnation than `quorum` does."""
     emptied: bool = False
-    """Etcd has lost the newest quorum that was seen, and perhaps later ones (I9)."""
+    """Whether etcd has lost the newest quorum that was seen, and perhaps later quorums (I9)."""
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
-    """The next quorum may be formed, of these seats."""
+    """The decision that the next quorum may form, with these seats."""
 
     id: int
     seats: tuple[Seat, ...]
@@ -47,11 +47,11 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
     after: int = 0
     """See `Quorum.after`."""
     absent: tuple[str, ...] = ()
-    """Members who are given up for having been gone too long: it only holds while they are."""
+    """The members that are evicted after a long absence. The proposal is valid only while they are absent."""
 
 
 class Wait(msgspec.Struct, frozen=True, kw_only=True):
-    """No quorum may be formed yet; `until` is when to look again even if nothing changes."""
+    """The decision that no quorum may form yet. `until` is the time to check again if nothing changes."""
 
     reason: str
     until: float | None = None
@@ -63,7 +63,7 @@ def quorum_id(view: View) -> int:
 
 
 def is_live(view: View, seat: Seat) -> bool:
-    """Say whether this very incarnation holds its member key."""
+    """Return whether this exact incarnation holds its member key."""
     record = view.members.get(seat.replica_id)
     return record is not None and record.incarnation == seat.incarnation
 
@@ -77,7 +77,7 @@ def standing_ticket(view: View, replica_id: str) -> Ticket | None:
 
 
 def obituary(view: View, seat: Seat) -> str | None:
-    """Say how a member of the current quorum is known to have ended, or None when it is not proven."""
+    """Return how a member of the current quorum has ended, or None if there is no proof that it has."""
     departed = view.departed.get(seat.replica_id)
     if departed is not None and departed.proves(seat.incarnation):
         return departed.how or "ended"
@@ -88,9 +88,10 @@ def obituary(view: View, seat: Seat) -> str | None:
 
 
 def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
-    """Name the members that may propose the next quorum, in the order in which they try.
+    """Return the members that may propose the next quorum, in the order in which they try.
 
-    `at_work`: the quorum whose members train; of those who wait to join them, none decides for them.
+    `at_work` is the quorum whose members are training. A replica that waits to join them does not propose for
+    them.
     """
     quorum = at_work or view.quorum
     seats = () if quorum is None else quorum.seats
@@ -100,11 +101,14 @@ def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
 
 
 def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
-    """Apply the six rules of quorum formation to what was seen.
+    """Apply the six rules of quorum formation to the view.
 
-    1 candidates hold a ticket, and can reach each other; 2 live members are waited for; 3 `min_replicas`;
-    4 intersection with the current quorum; 5 `shrink_only`; 6 the new id is above each one that a candidate
-    has been in.
+    1. Candidates hold a ticket and can reach each other.
+    2. The candidates wait for the live members of the current quorum.
+    3. A quorum has at least `min_replicas` members.
+    4. A quorum intersects the current quorum, unless that quorum can be replaced safely.
+    5. No replica joins while a member asks for `shrink_only`.
+    6. The new id is higher than the id of every quorum that a candidate has been in.
     """
     tickets = {r: t for r in view.tickets if (t := standing_ticket(view, r)) is not None}
     candidates = {r: t for r, t in tickets.items() if not t.leaving}
@@ -113,14 +117,15 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         s.replica_id for s in seats if is_live(view, s) and s.replica_id not in tickets.keys() - candidates
     ]
     newest = BROKEN if view.quorum is None or not view.quorum.after else view.quorum.newest()
-    # Who only waited to join those at work in `after` has never been in the quorum.
+    # A replica that only waited to join the members of the quorum `after` has never been in the quorum.
     old = [r for r in staying if r in candidates and candidates[r].version >= newest]
     if not candidates:
         return Wait(reason="no member asks for a new quorum")
-    # Where others have left in order, training may be over: who is slower begins a step that it never makes.
+    # If members have left gracefully, training may be over. A slower member may then begin a step that it
+    # never completes.
     has_ended = {obituary(view, s) for s in seats if not is_live(view, s)} == {"left"}
     if old and (has_ended or all(candidates[r].few_will_do for r in old)):
-        policy = msgspec.structs.replace(policy, min_replicas=1)  # they commit nothing there
+        policy = msgspec.structs.replace(policy, min_replicas=1)  # such a quorum commits nothing
 
     begun = min((view.tickets_seen.get(r, now) for r in old), default=now)
     missing = [r for r in staying if r not in candidates]  # rule 2
@@ -166,19 +171,19 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
 
 
 def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy: Policy) -> list[str]:
-    """Choose the members of the next quorum: those of the current one first, spares are left out."""
-    # Who wants no newcomers has a step to salvage; with too few members left there is nothing to salvage.
+    """Choose the members of the next quorum. Current members come first, and spares are excluded."""
+    # A member that refuses joiners has a step to salvage, which is impossible if too few members remain.
     shrink = len(old) >= policy.min_replicas and any(candidates[r].shrink_only for r in old)
     newcomers = [] if shrink else sorted(set(candidates) - set(old))
     if view.quorum is not None and view.quorum.restored and len(old) >= policy.min_replicas:
-        # I8: in a wiped etcd an unrelated job may have counted up to the same version as ours.
+        # I8: in a wiped etcd, an unrelated job may have reached the same version as this job.
         ours = {candidates[r].version for r in old if candidates[r].version.step > 0}
         newcomers = [r for r in newcomers if candidates[r].version not in ours]
     order = [*old, *newcomers]
     limit = policy.max_replicas or len(order)
     best = max((candidates[r].version for r in order), default=FRESH)
     if limit < len(order) and all(candidates[r].version < best for r in order[:limit]):
-        # Somebody must bring the newest state.
+        # At least one chosen member must hold the newest state.
         order.sort(key=lambda r: candidates[r].version < best)
     return sorted(order[:limit])
 
@@ -186,10 +191,10 @@ def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy:
 def _within_reach(
     candidates: Mapping[str, Ticket], chosen: list[str], old: list[str], policy: Policy
 ) -> list[str]:
-    """Leave out as few members as may be, so that all others can reach each other (I6).
+    """Exclude as few members as possible, so that the remaining members can reach each other (I6).
 
-    Nobody is left out who alone has the newest state, nor when too few would remain: then there is nothing
-    to gain, and all meet again.
+    The only holder of the newest state is never excluded. If too few members would remain, nothing is gained,
+    so all members try to connect again.
     """
     apart: dict[str, set[str]] = {r: set() for r in chosen}
     for r in chosen:
@@ -225,11 +230,12 @@ def _within_reach(
 def _wait_to_replace(
     view: View, unproven: list[Seat], policy: Policy, now: float, begun: float | None
 ) -> Wait | None:
-    """Rule 4: may these members of the current quorum be replaced, who are not known to be dead?
+    """Apply rule 4: decide whether members of the current quorum may be replaced without proof of death.
 
-    They may still be at work in it (I3). Or, when some of its members are candidates since `begun`, but
-    none with a state as new as the one that the quorum began with, they alone have the state that it has
-    led to (I1); a newcomer may have the one that it began with, but not what was committed since.
+    They may still be training in that quorum (I3). They may also be the only holders of its newest state
+    (I1). That is the case when other members of the quorum have been candidates since `begun`, but none of
+    them has a state as new as the quorum's initial state. A joining replica may have that initial state, but
+    not the steps that were committed since.
     """
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
@@ -256,9 +262,10 @@ def _missing_since(view: View, seat: Seat, begun: float | None, now: float) -> f
 def _wait_to_lead(
     view: View, candidates: Mapping[str, Ticket], chosen: list[str], policy: Policy, now: float
 ) -> Wait | None:
-    """Let those who went on without these candidates come back, perhaps from a checkpoint, and lead (I9).
+    """Wait for the members that continued without these candidates to return and lead (I9).
 
-    Once training has finished they do not: who missed its end goes on to that of its script alone.
+    They may return from a checkpoint. They do not return after training has finished, so a replica that
+    missed the end continues alone to the end of its script.
     """
     until = max(view.tickets_seen.get(r, now) for r in chosen) + policy.takeover_after
     if now >= until or view.finished is not None or not all(candidates[r].stood_still for r in chosen):
@@ -281,7 +288,7 @@ def _wait_for_expected(view: View, chosen: list[str], policy: Policy, now: float
 
 
 def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:
-    """Give replica groups that start together the time to be in the first quorum together."""
+    """Give replica groups that start together the time to enter the first quorum together."""
     seen = sorted(view.tickets_seen.get(r, now) for r in chosen)
     until = seen[max(policy.min_replicas, 1) - 1] + policy.gather_window
     late = [r for r in view.members if r not in view.tickets]
@@ -293,12 +300,12 @@ def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -
 
 
 def next_id(view: View, tickets: Iterable[Ticket]) -> int:
-    """Rule 6; a ticket also tells the newest quorum that its holder has heard of."""
+    """Return the id of the next quorum (rule 6). A ticket also shows the newest quorum its holder knows."""
     return max(quorum_id(view), *(max(t.version.epoch, t.epoch - 1) for t in tickets), 0) + 1
 
 
 def describe(before: set[str], after: set[str], joined: set[str] | None = None) -> str:
-    """Say in words how the members change."""
+    """Describe a change of membership in words."""
     joined = after - before if joined is None else joined
     parts = [f"joined: {_names(joined)}"] if joined else []
     parts += [f"without: {_names(before - after)}"] if before - after else []
@@ -306,7 +313,7 @@ def describe(before: set[str], after: set[str], joined: set[str] | None = None) 
 
 
 def _names(replica_ids: Collection[str]) -> str:
-    """Join a few names, and say how many more there are."""
+    """Join the first few names, and add the number of remaining names."""
     shown = heapq.nsmallest(4, replica_ids)
     more = len(replica_ids) - len(shown)
     return ", ".join(shown) + (f" and {more} more" if more else "")

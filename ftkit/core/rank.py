@@ -1,10 +1,11 @@
-"""What one rank of a replica group does next: from quorum to quorum, and from step to step.
+"""Decide what one rank of a replica group does next, from quorum to quorum and from step to step.
 
-Pure: no clock, no I/O, no threads. A `Rank` stands in one `Phase`, which names what is to be done. Whoever
-drives it does that, and tells it how it went: the training thread between two steps, a thread beside it while
-a step is saved whose peer has died, and the simulation. All ranks of a group go through the phases together:
-they tell each other how they stand before each of them (`group_status`, `apply_group_status`), and after each
-vote (`count`, `conclude`).
+The module is pure, with no clock, I/O or threads. A `Rank` is in one `Phase`, which names the next action.
+Its driver performs that action and reports the result. The driver is the training thread between steps, a
+background thread while a step is salvaged after a peer has died, or the simulation.
+
+All ranks of a group move through the phases together. They exchange their status before each phase
+(`group_status`, `apply_group_status`) and after each vote (`count`, `conclude`).
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ from ftkit.core.model import BROKEN, FRESH, Quorum, Version, newest_quorums
 from ftkit.core.vote import ballot, tally
 
 LEAVE_S = 1.0
-"""How long one who is to leave waits for a quorum without it, so that the others lose nothing."""
+"""How long a leaving member waits for a quorum without it, so that the other members lose no step."""
 
 ALL_LEAVE = 1 << 60
-"""What one who is to leave votes to enter next: when all do, nobody is left to wait for."""
+"""A leaving member's vote for the next quorum. If all members vote for it, all can leave at once."""
 
 SERVES_AGAIN = 100
-"""So many steps after its state could not be sent, a member lets newcomers try again."""
+"""The number of steps after a failure to send the state before a member admits joiners again."""
 
 OTHERS = 3
-"""A rank that itself fails gives up after `max_retries`; it bears with others this many times longer."""
+"""A rank gives up after `max_retries` own failures, or after this many times as many failures in total."""
 
 FINISHED = "finished"
 """The reason to leave when the job has finished."""
@@ -39,7 +40,7 @@ _NEW = -1
 
 
 class Phase(Enum):
-    """What is to be done next."""
+    """The next action of a rank."""
 
     OUT = "ask for a quorum, and wait until one is offered"
     MEETING = "connect to the members of the quorum, and tell each other who holds which version"
@@ -53,7 +54,7 @@ class Phase(Enum):
 
 
 class Rank:
-    """The condition of one rank; see the module's docstring."""
+    """The state of one rank; see the module's docstring."""
 
     def __init__(
         self,
@@ -64,9 +65,9 @@ class Rank:
         init_sync: bool = True,
         digest_every: int = 0,
     ) -> None:
-        """Begin outside of any quorum, with a state that has just been built.
+        """Start outside of any quorum, with a model that has just been built.
 
-        `digest_every`: in every so many steps the members compare their states; 0: never.
+        The members compare their states every `digest_every` steps; 0 means never.
         """
         self.replica_id = replica_id
         self._min_replicas = min_replicas
@@ -84,53 +85,53 @@ class Rank:
         """Whether the job has finished, and this rank was present at its last step."""
         self.quorum: Quorum | None = None
         self.following: Quorum | None = None
-        """The quorum after this one: formed while this one goes on, entered when a vote finds all ready."""
+        """The planned successor of this quorum. It is entered at the first vote in which all are ready."""
         self.plan: Plan | None = None
-        """This member's part in the quorum whose members were met last."""
+        """This member's role in the quorum of the last rendezvous."""
         self.error = ""
-        """Why the quorum is over; empty while it holds."""
+        """The reason why the quorum has ended; empty while it works."""
         self.error_is_own = False
         self.left_out = False
-        """The others have gone on without this group."""
+        """Whether the other members have continued without this group."""
         self.resumes = False
-        """This rank changes the quorum in the middle of a step, whose gradients are to be averaged anew."""
+        """Whether this rank changes quorums during a step, whose gradients it then reduces again."""
         self.leaving = ""
-        """Why this group is to leave; empty while it is not."""
+        """The reason why this group is leaving; empty if it is not."""
         self.loop = Loop()
         self.joins = False
-        """The quorum is that of others, who are still in the one before: it waits until they come."""
+        """Whether this rank waits in its quorum for members that are still in the previous quorum."""
         self.planned = False
-        """The others have gone on to a quorum without this group."""
+        """Whether the other members have entered a planned quorum without this group."""
         self.rests = False
-        """No step has begun in this quorum, nor will one soon: when it ends, nothing has failed."""
+        """Whether no step is running or about to start. The end of the quorum is then not a failure."""
         self.question = 0
-        """Which one since the last step this member has to ask again, as others were lost; 0: none."""
+        """The number of the collective between steps that must be repeated after a member was lost; or 0."""
         self.all_ask = False
-        """Whether all members that were met last have to ask the same one."""
+        """Whether all members of the last rendezvous must repeat the same collective."""
         self._serves_from = 0
-        """The step before which nobody may join, since this member cannot send its state."""
+        """The first step at which replicas may join again, after this member failed to send its state."""
         self.gave_up = ""
-        """Why there is no use in trying again."""
+        """The reason why this rank has stopped retrying."""
         self.drift = Drift(digest_every)
         self._leaving_since = 0.0
         self._over: dict[int, str] = {}
-        """Of the newest quorums that are over, why: the news may come before the quorum is entered."""
+        """Why each of the newest quorums has ended. A rank may learn that before it enters the quorum."""
         self.failed = ""
         self._left = 0
-        """The newest quorum that this rank has been in: it goes on from none before."""
+        """The newest quorum that this rank was in. It enters no planned successor of an older quorum."""
         self._void = 0
-        """Offers of quorums up to this one are of no use: another rank of the group has left it."""
+        """Offers up to this quorum id are ignored, because another rank of the group has left that quorum."""
         self._next: Quorum | None = None
         """The quorum that this rank has voted to enter."""
         self._all_leave = False
         self._own_failures = self._failures = 0
 
-    # -- at any time, from anywhere ------------------------------------------------------------------
+    # -- calls from any thread, at any time ------------------------------------------------------------
 
     def fail(self, why: str, *, quorum_id: int = 0, own: bool = False, left_out: bool = False) -> bool:
-        """The quorum (`quorum_id`, or 0 for any) does not work any more; say whether that is news.
+        """Record that a quorum has failed, and return whether that is new information.
 
-        `own`: it is this rank that cannot go on.
+        A `quorum_id` of 0 means the current quorum. `own` means that this rank is the cause.
         """
         self._over = newest_quorums({**self._over, quorum_id: why or "it failed"})
         if self.following is not None and quorum_id == self.following.id:
@@ -144,15 +145,15 @@ class Rank:
         return True
 
     def leave(self, why: str, now: float) -> None:
-        """This group is to leave the job, at the next vote if all goes well."""
+        """Record that this group is leaving the job, at the next vote if possible."""
         if not self.leaving:
             self.leaving, self._leaving_since = why, now
 
     def offer(self, quorum: Quorum) -> bool:
-        """Take a quorum that is offered; say whether it is of use."""
+        """Accept an offered quorum if it is usable, and return whether it is."""
         if self.quorum is None:
             if 0 < quorum.after <= self._left and not self._must_begin_anew(quorum):
-                return False  # it was to be entered from one that has failed since
+                return False  # it was planned to follow a quorum that has since failed
             if quorum.id <= self._void:
                 return False  # another rank has left it
             self._enter(quorum)
@@ -164,9 +165,9 @@ class Rank:
         return True
 
     def must_meet(self, following: Quorum) -> bool:
-        """Say whether this quorum is over, too, if the members of the next one cannot meet.
+        """Return whether the running quorum also ends if the members of its successor cannot connect.
 
-        It is not when there are newcomers: they ask again.
+        It does not end if the successor has joining replicas, because they will ask again.
         """
         inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
         return all(seat[:2] in inside for seat in following.seats)
@@ -179,22 +180,21 @@ class Rank:
         self.left_out = self.joins = False
 
     def _must_begin_anew(self, quorum: Quorum) -> bool:
-        """Say whether the keeper has given this member's state up: others have begun anew meanwhile (I9)."""
+        """Return whether the keeper has discarded this member's state, as others restarted the job (I9)."""
         seat = quorum.seat(self.replica_id)
         return seat is not None and seat.version == BROKEN < self.version
 
     # -- between two steps ---------------------------------------------------------------------------
 
     def group_status(self, now: float, *, can_salvage: bool = False) -> list[int]:
-        """Return how this rank stands, as numbers.
+        """Return this rank's status as numbers.
 
-        The greatest of each over the ranks of the group goes to `apply_group_status`.
-
-        `can_salvage`: the gradients of the step that is under way can be averaged again, in another quorum.
+        The element-wise maximum over the ranks of the group goes to `apply_group_status`. `can_salvage` says
+        whether the gradients of the running step can be reduced again in another quorum.
         """
         number = 0 if self.quorum is None else self.quorum.id
         in_step = self.phase is Phase.COMPUTING and not self.resumes
-        # A vote that was broken off, by an exception in a signal handler say, leaves nothing to go on with.
+        # A vote that was interrupted, for example by an exception in a signal handler, cannot be continued.
         broken_off = self.phase is Phase.VOTING
         over = bool(self.error) or broken_off or (not in_step and self.leaves_now(now))
         if in_step:
@@ -208,7 +208,7 @@ class Rank:
         return [*words, *since, int(self.drift.found), *self.loop.group_status()]
 
     def apply_group_status(self, words: Sequence[int], now: float) -> None:
-        """Act on how the ranks of the group stand: what is over, or lost, for one is so for all."""
+        """Apply the status of the group: a quorum or step that has failed for one rank has failed for all."""
         over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, *loop = words
         self.drift.found = bool(differ)
         if leaving:
@@ -220,15 +220,15 @@ class Rank:
                 self.leave_quorum("another rank of the group cannot go on")
                 self.resumes = True
             return
-        self.version = Version(-quorum_id, -step)  # a group is as far as the last of its ranks
+        self.version = Version(-quorum_id, -step)  # a group has the version of its slowest rank
         self.trains_since = None if is_new else since
         self.loop.apply_group_status(loop)
         if newest != -oldest:
-            self._void = newest  # one has taken an offer that another has yet to find
+            self._void = newest  # one rank has accepted an offer that another has not received yet
         if over or newest != -oldest:
             self.leave_quorum("another rank of the group cannot go on")
-            self._left = left  # one may have met the others, and another not: they take the same offers
-        elif self.phase is Phase.COMPUTING:  # all have met, and know whether the step can go on
+            self._left = left  # ranks must accept the same offers, even if only some had connected
+        elif self.phase is Phase.COMPUTING:  # the rendezvous is over, and all know whether the step continues
             self.resumes = False
             if lost:
                 self._settle()
@@ -237,13 +237,13 @@ class Rank:
             self.phase = Phase.LEAVING
 
     def leaves_now(self, now: float) -> bool:
-        """Say whether this group leaves without a quorum that goes on without it."""
+        """Return whether this group leaves without waiting for a quorum that excludes it."""
         if not self.leaving or self.quorum is None:
             return False
         return len(self.quorum.seats) == 1 or now >= self._leaving_since + LEAVE_S
 
     def leave_quorum(self, why: str) -> None:
-        """Leave the quorum, which is over."""
+        """Leave the current quorum, which has ended."""
         if self.quorum is None:
             return
         if self.phase is not Phase.MEETING:
@@ -272,7 +272,7 @@ class Rank:
             self.gave_up = f"a step failed {self._failures} times in a row: {self.failed}"
 
     def want(self, *, offered: int, unreached: tuple[str, ...] = ()) -> Want:
-        """Return what to ask the keeper for; `offered` is the newest quorum that it has offered."""
+        """Return the request for the keeper. `offered` is the newest quorum that the keeper has offered."""
         return Want(
             version=self.version,
             failed=self.failed,
@@ -285,7 +285,10 @@ class Rank:
         )
 
     def greeting(self) -> list[int]:
-        """Return what to tell the members; the greatest of each number over all of them goes to `met`."""
+        """Return the numbers for the rendezvous.
+
+        Their element-wise maximum over all members goes to `met`.
+        """
         assert self.quorum is not None, "there is somebody to meet"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
         numbers += self.loop.greeting()
@@ -295,7 +298,7 @@ class Rank:
         return numbers
 
     def met(self, greetings: Sequence[int]) -> Plan:
-        """All members have met: go on with the step that is under way, or heal, or begin a step."""
+        """Finish the rendezvous, and decide whether to continue the running step, heal, or begin a step."""
         assert self.quorum is not None, "somebody was met"
         self.joins = False
         lost, differ, last, first, *numbers = greetings
@@ -344,7 +347,7 @@ class Rank:
             self.fail(f"the job has finished at step {final}")
 
     def _settle(self) -> None:
-        """All have met, and no step is under way: see to it that all hold one state."""
+        """Choose the phase that gives all members the same state, when no step is running."""
         assert self.plan is not None, "all have met"
         if self.drift.must_compare(self.plan):
             self.phase = Phase.COMPARING
@@ -353,11 +356,11 @@ class Rank:
 
     @property
     def _is_in_the_middle(self) -> bool:
-        """Whether a newcomer would begin elsewhere in the script than this one goes on."""
+        """Whether this member is not at the top of its loop, where a joining replica would start."""
         return self.loop.place > 0 or self.question > 0
 
     def could_not_serve(self) -> None:
-        """The state cannot be sent: go on without newcomers for a while, not to fail with each."""
+        """Refuse joiners for a while after the state could not be sent, instead of failing with each."""
         self._serves_from = self.version.step + SERVES_AGAIN
 
     @property
@@ -366,28 +369,28 @@ class Rank:
 
     @property
     def lacks_members(self) -> bool:
-        """Whether the quorum has too few members for a step, and more could join now."""
+        """Whether the quorum has too few members for a step, and more members could join now."""
         too_few = self.quorum is not None and len(self.quorum.seats) < self._min_replicas
         return too_few and not self._is_in_the_middle
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether this member is at the newest version of its quorum."""
+        """Whether this member holds the newest state of its quorum."""
         if self.plan is None or self.version != self.plan.version:
             return False
         return self.trains_since is not None or not self.plan.heals  # a checkpoint is not the live state
 
     def holding(self, digest: int) -> list[int]:
-        """Return what to tell the members of this one's state; the greatest of each goes to `compared`.
+        """Return the numbers that describe this member's state. Their maximum goes to `compared`.
 
-        `digest` stands for the state of the whole group, if that is up to date.
+        `digest` is the hash of the whole group's state. It is used only if that state is up to date.
         """
         assert self.quorum is not None, "there are members"
         own = self.drift.held(digest) if self.is_up_to_date else NOTHING
         return [n for s in self.quorum.seats for n in (own if s.replica_id == self.replica_id else NOTHING)]
 
     def compared(self, numbers: Sequence[int]) -> Plan:
-        """All have said what they hold: who differs heals, like anyone who is behind."""
+        """Evaluate the members' hashes. A member that has diverged heals like a member that is behind."""
         assert self.quorum is not None, "there are members"
         assert self.plan is not None, "all have met"
         held = [Held(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
@@ -397,26 +400,27 @@ class Rank:
         return made
 
     def begin_heal(self) -> None:
-        """From here until all have healed the state is half written (I5)."""
+        """Mark the state as partly written until the heal has completed (I5)."""
         self.version = BROKEN
 
     def end_heal(self) -> None:
-        """The state has been received whole and verified."""
+        """Record that the complete state has been received and verified."""
         assert self.plan is not None, "a heal follows a plan"
         self.version = self.plan.version
         self._reach(self.version.step)
         self.drift.healed(self.plan, self.replica_id)
 
     def healed(self) -> None:
-        """All members hold one state."""
+        """Record that all members hold the same state."""
         self.phase, self.drift.found = Phase.READY, False
 
     # -- a step --------------------------------------------------------------------------------------
 
     def rest(self) -> None:
-        """All members hold one state, and train each for itself before the next step.
+        """Record that all members hold the same state, and now train locally until the next step.
 
-        So that state needs a name: who has learnt something must not begin anew with others.
+        That state needs its own version, because a member that has trained must not be reinitialized from
+        another member.
         """
         assert self.quorum is not None, "it has been joined"
         self.rests = True
@@ -425,24 +429,25 @@ class Rank:
             self.version = Version(self.quorum.id, 0)
 
     def begin(self) -> None:
-        """A step begins; one that will not count leaves the phase as it is."""
+        """Begin a step. A step that will not count leaves the phase unchanged."""
         assert self.phase is Phase.READY, self.phase
         self.rests = False
         self.loop.begin()
         self.phase = Phase.READY if self.loop.astray else Phase.COMPUTING
 
     def give_step_up(self) -> None:
-        """The step that is under way is lost."""
+        """Record that the running step is lost."""
         self.resumes = False
 
     def compares(self, *, finite: bool = True) -> bool:
-        """Say whether this step's vote compares the members' states; `finite`: its averages are."""
+        """Return whether this step's vote compares states. `finite` says whether its gradients are finite."""
         return self.plan is not None and self.drift.votes(self.version.step, self.plan, finite=finite)
 
     def ballot(self, *, ok: bool, ready: Quorum | None, digest: int = 0, taken: int = 0) -> list[int]:
-        """Return this rank's ballot; `ready` is the quorum that it could enter now, if any.
+        """Return this rank's ballot. `ready` is the quorum that the rank could enter now, if any.
 
-        `digest` stands for its state, in a vote that compares them, and `taken` for the step's samples.
+        `digest` is the hash of its state, for a vote that compares states. `taken` identifies the step's
+        samples.
         """
         assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
@@ -456,9 +461,9 @@ class Rank:
         )
 
     def count(self, reduced: Sequence[int] | None) -> list[int]:
-        """Read the vote; None: it has failed, and others may or may not have committed.
+        """Evaluate the vote. None means that it failed here, and that other members may have committed.
 
-        Return what it has brought; the greatest of each number over the group's ranks goes to `conclude`.
+        The element-wise maximum of the result over the ranks of the group goes to `conclude`.
         """
         assert self.quorum is not None, "there was a vote"
         if reduced is None:
@@ -471,7 +476,7 @@ class Rank:
         return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ)]
 
     def conclude(self, outcome: Sequence[int]) -> bool:
-        """End the vote; say whether the step is committed, on all ranks. The update is then due."""
+        """End the vote, and return whether all ranks commit the step. The update must then be applied."""
         no, newest, oldest, differ = outcome
         if no:
             self.drift.found = self.drift.found or bool(differ)
@@ -481,12 +486,12 @@ class Rank:
         self.drift.committed(self.version.step)
         self._all_leave = newest == -oldest == ALL_LEAVE
         if self._next is not None and not newest == -oldest == self._next.id:
-            self._next = None  # somebody is not ready
+            self._next = None  # a member is not ready
         self.phase = Phase.APPLYING
         return True
 
     def applied(self) -> None:
-        """The update has been applied."""
+        """Record that the update has been applied."""
         assert self.quorum is not None, "a step was voted on"
         self.version = Version(self.quorum.id, self.version.step + 1)
         self._last_step = self.version.step
@@ -494,14 +499,14 @@ class Rank:
         self._go_on()
 
     def broke(self, why: str) -> None:
-        """The update was applied in part: this rank must heal (I5)."""
+        """Record that the update was applied only in part, so that this rank must heal (I5)."""
         self.version = BROKEN
         if self._next is None:
             self.fail(f"the update failed half way: {why}", own=True)
         self._go_on()
 
     def _go_on(self) -> None:
-        """Enter the next quorum, if all have voted to."""
+        """Enter the next quorum if all members have voted for it."""
         following, self._next = self._next, None
         self.phase = Phase.READY
         if following is None and not self._all_leave:

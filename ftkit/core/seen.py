@@ -1,6 +1,6 @@
-"""Remember what the watches have shown, since when, and what has been asked for.
+"""Cache what the watches of etcd have reported, with timestamps, and which effects were emitted.
 
-Pure: the machine's memory, without its decisions.
+The module is pure. It is the memory of the state machine, and makes no decisions.
 """
 
 from __future__ import annotations
@@ -15,45 +15,45 @@ from ftkit.core.model import Abort, Control, Quorum, Record, Seat, Ticket
 from ftkit.core.quorum import View, is_live, standing_ticket
 
 RETRY_S = 0.5
-"""An effect that no event has confirmed is repeated after this time, and again after twice as much each."""
+"""An unconfirmed effect is repeated after this time. The interval then doubles with each repetition."""
 
 MOST_RETRY_S = 2.0
 
 RECORD_GRACE_S = 1.0
-"""How long a new quorum's members may be unknown here (their keys' watch lags) before it is declined."""
+"""How long the members of a new quorum may be unknown, due to a lagging watch, before it is declined."""
 
 ENTER_S = 0.05
-"""While a quorum is this new, those who could enter the one before it may be doing so."""
+"""While a planned quorum is this new, members may still be entering the quorum that it replaces."""
 
 
 class Seen(View):
-    """The job's keys as the watches have shown them, and since when."""
+    """The job's keys as the watches have reported them, with the times at which they were first seen."""
 
     control: dict[str, Control] = field(default_factory=dict)
     quorum_revision: int = 0
     finished_revision: int = 0
     quorum_since: float = 0.0
-    """When the quorum was seen first."""
+    """The time at which the quorum was first seen."""
     abort: Abort | None = None
     listed: set[str] = field(default_factory=set)
     _highest: int = 0
     _revisions: dict[str, int] = field(default_factory=dict)
-    """Of each member key, when it was last written."""
+    """The mod revision of each member key."""
     _last: dict[str, str] = field(default_factory=dict)
-    """Of each member that was ever seen, the last incarnation; of a live one, its own."""
+    """The last known incarnation of each member that was ever seen."""
     _past: set[tuple[str, str]] = field(default_factory=set)
-    """Incarnations that another one has followed."""
+    """The incarnations that a later incarnation has replaced."""
     _seats: dict[str, Seat] = field(default_factory=dict)
-    """Of the current quorum, by replica id."""
+    """The seats of the current quorum, by replica id."""
 
     def absorb(self, event: ev.Listed | ev.Changed, now: float) -> None:
-        """Take a listing or a change over; a change of one member costs the same in a job of any size."""
+        """Apply a listing or a change. The cost of one member's change does not depend on the job's size."""
         if isinstance(event, ev.Changed):
             self._absorb_change(event)
         else:
             self.listed.add(event.section)
             if event.section == "members":
-                self.gone_since.clear()  # who is gone now may have been here meanwhile
+                self.gone_since.clear()  # a missing member may have been back between the two listings
             if event.section != "epoch" and isinstance(table := getattr(self, event.section), dict):
                 table.clear()
             for change in event.found or (ev.Changed(event.section, "", None),):
@@ -81,7 +81,7 @@ class Seen(View):
 
     def _set_quorum(self, quorum: Quorum | None, revision: int) -> None:
         if self.quorum is None or quorum is None or quorum.id != self.quorum.id:
-            self.gone_since.clear()  # it counts from the quorum's own beginning, at the earliest
+            self.gone_since.clear()  # an absence counts from the start of the quorum at the earliest
         number = 0 if quorum is None else quorum.id
         if number != self._highest:
             self.emptied, self._highest = number < self._highest, max(number, self._highest)
@@ -107,7 +107,7 @@ class Seen(View):
             self._look_at(name, now)
 
     def _look_at(self, name: str, now: float) -> None:
-        """Note since when a ticket stands and a seat of the quorum is empty."""
+        """Update the times since which a member has held a ticket, and since which its seat is empty."""
         _date(self.tickets_seen, name, standing_ticket(self, name) is not None, now)
         seat = self._seats.get(name)
         empty = seat is not None and not is_live(self, seat)
@@ -115,9 +115,10 @@ class Seen(View):
         (self.behind.add if empty and self._is_behind(name) else self.behind.discard)(name)
 
     def _is_behind(self, name: str) -> bool:
-        """Say whether the member key shows another incarnation than the quorum, which may be older.
+        """Return whether a member key shows a different incarnation than the quorum, perhaps an older one.
 
-        The watches lag independently: the quorum may name an incarnation of which we have yet to hear.
+        The watches lag independently, so the quorum may name an incarnation whose key has not been reported
+        yet.
         """
         return (
             name in self.members
@@ -126,25 +127,27 @@ class Seen(View):
         )
 
     def is_complete(self) -> bool:
-        """Say whether the current quorum and its members have been seen."""
+        """Return whether the current quorum and the member keys have been listed."""
         return {"epoch", "members"} <= self.listed
 
     def note_own(self, ticket: Ticket, now: float) -> None:
-        """Count this member's own ticket before etcd has it: who alone holds the newest state must not be
-        given up by its own proposal, because each write of the ticket was lost.
+        """Count this member's own ticket before etcd has stored it.
+
+        If every write of the ticket is lost, the only holder of the newest state would otherwise propose a
+        quorum that excludes itself.
         """
         if self.tickets.get(ticket.replica_id) != ticket:
             self.tickets[ticket.replica_id] = ticket
             self._look_at(ticket.replica_id, now)
 
     def forget_tickets(self) -> None:
-        """The tickets are no longer watched."""
+        """Drop the tickets, because they are no longer watched."""
         self.listed.discard("tickets")
         self.tickets.clear()
         self.tickets_seen.clear()
 
     def restart_clocks(self, now: float) -> None:
-        """What was seen may have been otherwise in between: all waiting begins anew."""
+        """Restart all timers, because the keys may have changed while the view was stale."""
         self.tickets_seen.clear()
         self.gone_since.clear()
         self._look_at_all(now)
@@ -154,26 +157,26 @@ class Seen(View):
         return self._seats.get(replica_id)
 
     def is_current(self, quorum: Quorum) -> bool:
-        """Say whether the quorum, or one with the same members, is the current one."""
+        """Return whether this quorum, or a quorum with the same seats, is the current quorum."""
         return quorum is self.quorum or (self.quorum is not None and quorum.seats == self.quorum.seats)
 
     def records(self, quorum: Quorum) -> dict[str, Record]:
-        """Return the records of a quorum's members, all of whom are live."""
+        """Return the records of a quorum's members, which must all be live."""
         members = self.members
         if len(members) == len(quorum.seats):
             return dict(members)
         return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
 
     def earlier(self, name: str, incarnation: str) -> str:
-        """Return the incarnation in the quorum that had a name before this one, if this one holds it."""
+        """Return the earlier incarnation of `name` in the quorum, if `incarnation` now holds that name."""
         own, seat = self.members.get(name), self._seats.get(name)
         holds = own is not None and own.incarnation == incarnation
         return seat.incarnation if holds and seat is not None and seat.incarnation != incarnation else ""
 
     def in_doubt(self, quorum: Quorum) -> list[Seat]:
-        """Return the seats of a quorum that may be empty, or whose members may be proven dead; in order.
+        """Return the seats of a quorum whose members may be missing or dead, in order.
 
-        For the current quorum they are few; of another, all are.
+        For the current quorum these are only a few seats. For any other quorum the result is all seats.
         """
         if not self.is_current(quorum):
             return list(quorum.seats)
@@ -182,7 +185,7 @@ class Seen(View):
 
 
 def _date(times: dict[str, float], name: str, holds: bool, now: float) -> None:
-    """Note since when something holds, or that it does not."""
+    """Record since when a condition has held, or remove the entry if it does not hold."""
     if holds:
         times.setdefault(name, now)
     else:
@@ -190,19 +193,19 @@ def _date(times: dict[str, float], name: str, holds: bool, now: float) -> None:
 
 
 class Repeater:
-    """Emit an effect when it is new, and again for as long as it is still wanted.
+    """Decide when to emit an effect: when it is new, and repeatedly while it is still needed.
 
-    After RETRY_S first, then less and less often: what is late because etcd has too much to do must not
-    give it more.
+    The first repetition comes after `RETRY_S`, and later repetitions back off, so that they do not add load
+    to an overloaded etcd.
     """
 
     def __init__(self) -> None:
-        """Start with nothing emitted."""
+        """Start with no emitted effects."""
         self._last: dict[str, tuple[object, float, float]] = {}
-        """Of each slot what was emitted, when, and after which time it may be again."""
+        """For each slot: the last effect, when it was emitted, and the delay until its repetition."""
 
     def due(self, slot: str, effect: object, now: float, *, once: bool = False) -> bool:
-        """Say whether `effect` is to be emitted now; with `once`, only if it is new."""
+        """Return whether `effect` should be emitted now. With `once`, it is emitted only if it is new."""
         rest = RETRY_S
         last = self._last.get(slot)
         if last is not None and last[0] == effect:
@@ -213,5 +216,5 @@ class Repeater:
         return True
 
     def clear(self, slot: str) -> None:
-        """Forget what was emitted, so that the next one goes out at once."""
+        """Forget the last effect of a slot, so that the next effect is emitted immediately."""
         self._last.pop(slot, None)

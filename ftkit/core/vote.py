@@ -1,6 +1,6 @@
-"""The vote that ends each step.
+"""Encode and evaluate the vote that ends each step.
 
-Pure: the caller carries the ballots (one all-reduce, MAX).
+The module is pure. The caller reduces the ballots with one MAX all-reduce.
 """
 
 from __future__ import annotations
@@ -11,29 +11,29 @@ import msgspec
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What all voters read from the reduced ballots."""
+    """The result that all voters derive from the reduced ballots."""
 
     commit: bool
     next: int
-    """The quorum that all are ready to enter now; the running one if they are not ready for the same."""
+    """The quorum that all members are ready to enter, or the running quorum if they do not agree."""
     why: str = ""
-    """Why not, when the step is not committed."""
+    """The reason why the step is not committed."""
     differ: bool = False
-    """Members at one version hold different bits."""
+    """Whether members with the same version hold different states."""
 
 
 def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, taken: int = 0) -> list[int]:
-    """Write one member's ballot; reduced element by element with MAX over all members.
+    """Return one member's ballot, which is reduced over all members with an element-wise MAX.
 
-    The negated copies turn MAX into MIN, so that a disagreement shows. `next` is the quorum that this member
-    is ready to enter, or the running one; `taken` stands for the samples of the step, and `digest` for the
-    state before it, in the steps in which that is compared.
+    The negated copies turn MAX into MIN, which reveals any disagreement. `next` is the quorum that this
+    member is ready to enter, or the running quorum. `taken` identifies the samples of the step. `digest` is a
+    hash of the state before the step, in the steps in which states are compared.
     """
     return [int(not ok), next, -next, step, -step, quorum_id, -quorum_id, digest, -digest, taken, -taken]
 
 
 def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Verdict:
-    """Read the verdict from the reduced ballots; all members read the same one."""
+    """Derive the verdict from the reduced ballots. All members derive the same verdict."""
     not_ok, next_max, next_min, step_max, step_min, quorum_max, quorum_min, *more = reduced
     digest_max, digest_min, taken_max, taken_min = more
     why, differ = "", False

@@ -1,6 +1,6 @@
-"""Bring a rank into the job: its store, its transport, its keeper, and the other ranks of its group.
+"""Connect a rank to the job: to its store, its transport, its keeper and the other ranks of its group.
 
-It ends when the group is a member of the job; what happens from then on is the step's affair.
+This module's work is done when the group is a member of the job.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from ftkit.runtime.state import StateRegistry, fingerprint
 logger = logging.getLogger(__name__)
 
 _starts = itertools.count()
-"""Counts the managers of this process."""
+"""The number of managers that this process has created."""
 
 _trainings: Counter[tuple[str, str]] = Counter()
-"""How many trainings each replica group has ended here: a script may make several, one after the other."""
+"""The number of trainings that each replica group has completed here. A script may run several."""
 
 
 class Bootstrap:
-    """What a rank has to set up once, before its first quorum."""
+    """The setup that a rank performs once, before its first quorum."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Bootstrap:
         transport_address: str,
         user_data: dict[str, str],
     ) -> None:
-        """Open nothing yet."""
+        """Create the keeper's client, without starting anything."""
         self._settings = settings
         self._mailbox = mailbox
         self._state = state
@@ -55,13 +55,13 @@ class Bootstrap:
         self._user_data = user_data
         self.store: RendezvousStore | None = None
         self.group_store = ""
-        """host:port of the rendezvous store of group rank 0."""
-        self._group_store: object = None  # kept alive: rank 0 serves it
+        """The address (host:port) of the rendezvous store of group rank 0."""
+        self._group_store: object = None  # this reference keeps rank 0's server alive
         incarnation = uuid.uuid4().hex
         self._number = next(_starts)
         self._training = _trainings[settings.job, settings.replica_id]
         self.may_be_left_out = False
-        """Whether the script goes on to the next training when the others are there already."""
+        """Whether the script can skip this training if the other members are already in a later one."""
         self._layout: tuple[str, ...] = ()
         self._planned_replicas = 0
         kind = LoneKeeper if settings.alone else KeeperClient
@@ -77,7 +77,7 @@ class Bootstrap:
         self._joined = False
 
     def start(self) -> None:
-        """Start the keeper (group rank 0), or find it; the job is joined later, by `join`."""
+        """Start the keeper on group rank 0, and locate it on the other ranks. `join` joins the job later."""
         settings = self._settings
         if settings.group_rank == 0:
             self.store = RendezvousStore(settings.bind, settings.advertise)
@@ -87,7 +87,7 @@ class Bootstrap:
             self._address = self._share(self.keeper.address() if settings.group_rank == 0 else None)
 
     def _share(self, address: KeeperAddress | None) -> KeeperAddress:
-        """Let all ranks of the group know where its keeper and its store are, over torchrun's store."""
+        """Share the addresses of the keeper and the store with the group's ranks, via torchrun's store."""
         settings = self._settings
         if settings.master_addr is None or settings.master_port is None:
             raise ConfigError(
@@ -111,7 +111,7 @@ class Bootstrap:
     def _hello(self) -> Hello:
         settings = self._settings
         first = settings.group_rank == 0
-        if first and self._mailbox.welcome is None:  # later keepers hear the same: the model may be in use
+        if first and self._mailbox.welcome is None:  # a replacement keeper gets the same layout
             self._layout = self._state.layout()
         return Hello(
             rank=settings.group_rank,
@@ -144,12 +144,12 @@ class Bootstrap:
         return self._planned_replicas
 
     def join(self, interrupted: Callable[[], bool]) -> Welcome:
-        """Become a member of the job, unless `interrupted` meanwhile; costs nothing the second time.
+        """Become a member of the job, unless `interrupted` returns True first. Later calls cost nothing.
 
         Raises:
-            Left: interrupted; a SystemExit with code 0.
-            Overtaken: the others have ended this training, and are in a later one.
-            FtkitError: the keeper's refusal: a name in use, another model, settings that differ …
+            Left: the wait was interrupted. This is a SystemExit with code 0.
+            Overtaken: the other members have completed this training, and are in a later one.
+            FtkitError: the keeper refused the group, for example for its name, its model or its settings.
             EtcdUnavailable: etcd did not answer within `timeout`.
         """
         if not self._joined:
@@ -171,11 +171,11 @@ class Bootstrap:
         return welcome
 
     def end_training(self) -> None:
-        """Let the next manager of this process be for the next training."""
+        """Record that this training is complete, so that the next manager belongs to the next training."""
         _trainings[self._settings.job, self._settings.replica_id] = self._training + 1
 
     def close(self) -> None:
-        """End the keeper's connection and the store."""
+        """Close the connection to the keeper, and the store."""
         try:
             self.keeper.close()
         except KeeperError as error:

@@ -1,6 +1,7 @@
-"""Say how the ranks of this group divide the model, so that others that do it otherwise can take part.
+"""Describe this group's sharding layout, so that groups with other layouts can share a job with it.
 
-What must be alike then is the whole, and what an update does to an element, wherever that lies.
+Such groups must have the same unsharded model, and an optimizer whose update of an element does not depend on
+the shard that holds it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from transport.state.tensors import DistSpec, dist_spec
 
 _ELEMENTWISE = {"Adadelta", "Adagrad", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Rprop"}
 _ELEMENTWISE_IN_FLOAT32 = {"ASGD", "RMSprop", "SGD"}
-"""In 16 bits what a processor does in one go is rounded otherwise than the odd elements at the end."""
+"""In 16-bit dtypes, these round differently in vectorized code than in the scalar remainder loop."""
 
 
 def _dist(parameter: torch.Tensor) -> DistSpec | None:
@@ -25,7 +26,7 @@ def _dist(parameter: torch.Tensor) -> DistSpec | None:
 
 
 def boxes_of(parameters: Sequence[torch.Tensor]) -> list[Box]:
-    """Return which part of each parameter lies on this rank."""
+    """Return this rank's shard of each parameter."""
     boxes = []
     for parameter in parameters:
         here = parameter.to_local() if isinstance(parameter, DTensor) else parameter
@@ -35,9 +36,10 @@ def boxes_of(parameters: Sequence[torch.Tensor]) -> list[Box]:
 
 
 def cut_of(parameters: Sequence[torch.Tensor], *, alone: bool) -> str:
-    """Return a digest of this rank's part; empty if only a group that is cut alike can take part.
+    """Return a hash of this rank's shards, or an empty string if all groups must use the same layout.
 
-    `alone`: the group has no other rank. Else what is no DTensor may be one thing here and another there.
+    `alone` says that the group has only one rank. In a larger group, a parameter that is not a DTensor may
+    differ between the ranks.
     """
     dists = [_dist(parameter) for parameter in parameters]
     if any((not alone) if dist is None else dist.offset is None for dist in dists):
@@ -47,7 +49,7 @@ def cut_of(parameters: Sequence[torch.Tensor], *, alone: bool) -> str:
 
 
 def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
-    """Say whether an update gives equal bits however tensors are divided; no if it is not known."""
+    """Return whether an optimizer is known to give identical results for every sharding layout."""
     kind = type(optimizer)
     if getattr(torch.optim, kind.__name__, None) is not kind:
         return False

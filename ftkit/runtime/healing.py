@@ -1,8 +1,9 @@
-"""Bring the members that are behind to the state of the quorum, at a step boundary.
+"""Transfer the quorum's newest state to the members that are behind, at a step boundary.
 
-Sources serve their live tensors while they wait here; a member that heals receives in place, and serves what
-it has to the others that heal, from tensors that stay as they are until all have met. `ftkit.core.heal_plan`
-decides who serves and who fetches, the transport moves the bytes, and this says when all may go on.
+Sources serve their live tensors while they wait here. A healing member receives in place, and serves what it
+has received to other healing members. The tensors do not change until all members have finished.
+`ftkit.core.heal_plan` decides who serves and who fetches, the transport moves the bytes, and this module
+decides when all members may continue.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 
 class Healer:
-    """One rank's part in the healing of a quorum."""
+    """One rank's role in the heal of a quorum."""
 
     def __init__(
         self,
@@ -55,22 +56,22 @@ class Healer:
         self._connections = connections
         self._group_rank = settings.group_rank
         self._timeout_s = settings.heal_timeout
-        """For the whole of a heal: for those who heal, and for those who serve."""
+        """The time limit for a whole heal, for joiners and for sources."""
         self._lock = threading.Lock()
         self._name = ""
-        """What is being moved."""
+        """The name of the state that is being transferred."""
         self._others_failed = False
-        """Whether somebody could not receive the state, as when a script changes it beside local training."""
+        """Whether a member failed to receive the state, for example because local training changed it."""
         self.settle: Callable[[Version], bool] = lambda version: False
-        """Reach a version without receiving it, if all that it takes is here; say whether that was so."""
+        """A function that tries to reach a version from local data, and returns whether it succeeded."""
         self._over = 0
-        """The newest quorum that is known to be over."""
+        """The newest quorum that is known to have ended."""
         self._lends = threading.Lock()
         self._lends_in = 0
-        """The quorum in which others wait for what `lend` copies; 0: none."""
+        """The quorum in which other members wait for the copy that `lend` makes, or 0."""
 
     def check_transport(self) -> None:
-        """Refuse to send the live state over the gradients' process group where that is NCCL's."""
+        """Refuse to send the live state over the gradients' process group if that group uses NCCL."""
         data = self._connections.data
         if isinstance(self._transport, DistributedTransport) and not data.takes_host_tensors:
             raise ConfigError(
@@ -79,25 +80,28 @@ class Healer:
 
     @property
     def forms_meanwhile(self) -> bool:
-        """Whether the gradients' group forms during a heal: the state travels over it, or it takes NCCL long.
+        """Whether the gradients' process group is formed during a heal.
 
-        gloo's would take processors from the heal, for which all wait; later it forms while they compute.
-        That is for planned quorums: in the others it has begun to form before anybody knows of a heal.
+        It is if the state is sent over it, or if it uses NCCL, which is slow to connect. Forming a gloo group
+        would take CPU time from the heal, for which all members wait, so it forms later while they compute.
+        This applies to planned quorums. In other quorums the group starts to form before any member knows of
+        a heal.
         """
         return (
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
         )
 
     def digest(self) -> int:
-        """Return one number for what this rank holds of the state that all replicas share.
+        """Return a hash of this rank's part of the replicated state.
 
-        Where the groups divide it in different ways, it is one for the group; all ranks of all groups ask.
+        If the groups have different sharding layouts, the hash covers the whole group, and all ranks of all
+        groups must call this method.
         """
         shares = self._connections.shares
         return self._state.digest() if shares is None else self._connections.add_up(self._state.total(shares))
 
     def compare(self, rank: Rank) -> list[int]:
-        """Tell the members which bits this group holds; return what all have told, for `Rank.compared`."""
+        """Exchange state hashes with the other members, and return the result for `Rank.compared`."""
         numbers = self._exchange_digests(rank)
         if len(set(numbers[::2]) - {0}) > 1 and self._connections.shares is None:
             highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
@@ -118,13 +122,13 @@ class Healer:
         return self._connections.votes.highest(rank.holding(digest), timeout_s=self._timeout_s)
 
     def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
-        """Serve, or receive; return what was received when all members of the quorum hold its state.
+        """Serve or receive the state, and wait until all members hold it. Return the transfer's statistics.
 
         Raises:
-            HealError: the state could not be received; this member is broken until it heals again (I5).
+            HealError: the state could not be received. This member is broken until it heals again (I5).
             GroupError: another member failed to heal, or disappeared.
-            JobMismatch: the state was received, and does not fit.
-            ConfigError: the state cannot be sent, and nobody has trained yet.
+            JobMismatch: the state was received, but does not fit.
+            ConfigError: the state cannot be sent, and no member has trained yet.
         """
         try:
             healed, failure = self.exchange(plan, records, rank)
@@ -133,8 +137,9 @@ class Healer:
                     f"`state_dict` returns what cannot be sent to a newcomer: {failure}"
                 ) from None
             failures = 0
-            if failure is None or plan.heals:  # else the others would wait for what nobody serves
-                # They must hear of a failure, and a source must not train on while its tensors are read.
+            if failure is None or plan.heals:  # a failed source must not let the others wait for its state
+                # The others must learn of a failure, and a source must not train while its tensors are being
+                # read.
                 votes, told = self._connections.votes, [int(failure is not None)]
                 (failures,) = votes.highest(told, timeout_s=self._timeout_s)
         finally:
@@ -153,7 +158,10 @@ class Healer:
     def exchange(
         self, plan: Plan, records: Mapping[str, Record], rank: Rank
     ) -> tuple[Progress | None, Exception | None]:
-        """Begin to serve, or receive; return what was received, and why that failed if it has."""
+        """Start serving, or receive the state.
+
+        Return the transfer's statistics, and the error if it failed.
+        """
         name = f"{plan.quorum_id}.{plan.version}"
         received: tuple[object, Progress] | None = None
         failure: Exception | None = None
@@ -162,9 +170,9 @@ class Healer:
             if plan.heals and self.settle(plan.version):
                 rank.end_heal()
                 return None, None
-            state = self._state.save()  # before all that may fail on one rank of the group only (H5)
+            state = self._state.save()  # before anything that may fail on only one rank (H5)
             if plan.version.step == 0:
-                flatten(state)  # so that all find out what cannot be sent, and not only who sends
+                flatten(state)  # every member, not only the source, must find what cannot be sent
             self._begin(plan.quorum_id, name)
             self._use_group(plan.quorum_id)
             if plan.heals:
@@ -190,42 +198,42 @@ class Healer:
 
     @staticmethod
     def is_own_fault(error: Exception) -> bool:
-        """Say whether trying again with other peers would not help: a state that does not fit, a callback."""
+        """Return whether a retry with other peers would also fail, as for an error in a callback."""
         cause = error.__cause__
         peers = (SourceError, TransportAborted, TransportTimeout, GroupError)
         return isinstance(error, HealError) and cause is not None and not isinstance(cause, peers)
 
     def _begin(self, quorum_id: int, name: str) -> None:
-        """Let `abort` know what is about to be moved; raises TransportAborted if it was called before."""
+        """Register a transfer with `abort`. Raise `TransportAborted` if its quorum was already aborted."""
         with self._lock:
             self._name = name
             if self._over >= quorum_id:
                 raise TransportAborted(f"quorum {quorum_id} is over")
 
     def end(self) -> None:
-        """Serve no longer."""
+        """Stop serving the state."""
         with self._lock:
             self._name = ""
         if isinstance(self._transport, HTTPTransport):
-            self._transport.withdraw(keep=False)  # all have healed, or will do so in another quorum
+            self._transport.withdraw(keep=False)  # all have healed, or will in another quorum
         else:
             self._transport.withdraw()
         if isinstance(self._transport, DistributedTransport):
             self._transport.configure(None)
 
     def abort(self, quorum_id: int) -> None:
-        """End the fetch of a quorum that is over, in flight or about to begin; any thread."""
+        """Abort the running or imminent fetch of a quorum that has ended. Any thread may call this."""
         with self._lock:
             self._over = max(self._over, quorum_id)
             name = self._name
         if name:
             self._transport.abort(name)
 
-    # -- what a script keeps beside that state, in local training ----------------------------------------
+    # -- the script's own state in local training ------------------------------------------------------
 
     @contextmanager
     def lending(self, quorum_id: int) -> Iterator[None]:
-        """Let `lend` serve a copy, for as long as the body takes."""
+        """Allow `lend` to serve a copy while the body runs."""
         self._lends_in = quorum_id
         try:
             yield
@@ -235,20 +243,23 @@ class Healer:
                 self._transport.withdraw()
 
     def lend(self, quorum_id: int, save: Save) -> None:
-        """Copy what `save` returns for those who `borrow` it, on the training thread; an error is theirs."""
+        """Publish a copy of what `save` returns, for members that `borrow` it.
+
+        This runs on the training thread. An error affects only the borrowers.
+        """
         assert isinstance(self._transport, HTTPTransport), "else nobody lends"
         with self._lends:
-            if self._lends_in != quorum_id:  # they do not wait any more
+            if self._lends_in != quorum_id:  # the borrowers are no longer waiting
                 return
             try:
                 self._transport.publish(f"{quorum_id}.inner", {"state": save()}, snapshot=True)
             except Exception as error:
                 logger.warning("a newcomer begins without what `state_dict` returns here: %r", error)
-                with suppress(TransportError):  # this process may be about to end
+                with suppress(TransportError):  # this process may be about to exit
                     self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
 
     def borrow(self, quorum_id: int, source: Record, *, limit_s: float) -> dict[str, object]:
-        """Return what a member `lend`s in this quorum, under "state"; nothing if that has failed there."""
+        """Return what a member lends in this quorum, under the key "state"; empty if its `lend` failed."""
         name = f"{quorum_id}.inner"
         self._begin(quorum_id, name)
         try:
@@ -265,17 +276,17 @@ class Healer:
         return isinstance(self._transport, HTTPTransport)
 
     def _use_group(self, quorum_id: int) -> None:
-        """Let the bytes travel over the quorum's process group, if the transport can do that.
+        """Send the state over the quorum's process group, if the transport supports that.
 
-        They are not verified there: votes compare what is healed. In local training none does, and a script
-        may change what is sent.
+        That path has no checksums, and relies on votes to compare the healed state. It is not used in local
+        training, where no vote compares states and the script may change the tensors during the transfer.
         """
         if not isinstance(self._transport, DistributedTransport) or self._state.beside_training:
             return
         try:
             data = self._connections.formed()
             rank, size = data.rank, data.size
-        except GroupError as error:  # another quorum will follow, and need not heal again
+        except GroupError as error:  # another quorum will follow, and need not repeat the heal
             logger.warning("the live state travels over HTTP alone: %s", first_line(error))
             return
         group = Group(
@@ -291,7 +302,7 @@ class Healer:
     def _receive(
         self, name: str, into: dict[str, object], plan: Plan, records: Mapping[str, Record], rank: Rank
     ) -> tuple[object, Progress]:
-        """Fetch the state into the live one where that is possible; return what is to be loaded."""
+        """Fetch the state, into the live tensors if possible, and return the state to load."""
         own = records[rank.replica_id].cut
         sources = _largest_alike(plan.sources, records, own)
         healing = [records[r].transports[self._group_rank] for r in plan.healing if records[r].cut == own]
@@ -308,7 +319,8 @@ class Healer:
                 joiners=healing if len(healing) > 1 else (),
             )
             try:
-                # What a heal that failed has brought is here, and in local training what is not trained.
+                # Reuse what a failed heal has received and, in local training, the tensors that are not
+                # trained.
                 state = fetch(into, reuse=not fresh or self._state.beside_training)
             except StateMismatch as error:
                 logger.info("receiving into new tensors, which `load_state_dict` may take: %s", error)
@@ -324,7 +336,7 @@ class Healer:
 
 
 def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:
-    """Return those sources that divide the state as this group does, else the most that do it alike."""
+    """Return the sources with this group's sharding layout, or else the largest set that shares a layout."""
     by_cut: dict[str, list[str]] = {}
     for replica_id in sources:
         by_cut.setdefault(records[replica_id].cut, []).append(replica_id)

@@ -1,7 +1,7 @@
-"""Take a rank from one quorum to the next, on whatever thread drives it: do what its phase asks for.
+"""Move a rank from one quorum to the next by carrying out its phases, on the thread that drives it.
 
-All decisions are the core's (`Rank`); this talks to the keeper, meets the members, heals, and says goodbye.
-It knows neither gradients nor votes.
+The core (`Rank`) makes all decisions. This module talks to the keeper, connects to the members, heals, and
+leaves the job. It does not handle gradients or votes.
 """
 
 from __future__ import annotations
@@ -40,29 +40,30 @@ from ftkit.runtime.telemetry import Timeline
 logger = logging.getLogger(__name__)
 
 LAST_WORD_S = 2.0
-"""How long the keeper may take to tell what has become of a rank that has closed its connections.
+"""How long to wait for the keeper's report about a rank that has closed its connections.
 
-Members that finish training together wait as long for each other, so that all have read the last vote.
+Members that finish together wait equally long for each other, so that all of them receive the last vote.
 """
 
 SAVE_S = 2.0
-"""How long the survivors may take to form a quorum before the step that is under way is given up.
+"""How long the survivors may take to form a quorum before they abandon the running step.
 
-More than a lease's end needs, less than a user would wait for nothing: between two steps they wait for good.
+This is long enough after a lease has expired, and short enough not to waste the user's time. Between steps
+the survivors wait without this limit.
 """
 
 LOOK_AROUND_S = 1.0
 REPORT_WAIT_S = 10.0
 
 REACH_S = 1.0
-"""How long a machine may take to answer; more than a packet that is lost once and sent again."""
+"""How long a host may take to answer a probe. This allows for one retransmitted packet."""
 
 REPROBE_S = 5.0
-"""How often a member that waits for a quorum looks whether those who did not answer do so now."""
+"""How often a member that waits for a quorum probes the hosts that did not answer."""
 
 
 class Quorums:
-    """Drives one rank between steps."""
+    """The driver of one rank between steps."""
 
     def __init__(
         self,
@@ -90,45 +91,45 @@ class Quorums:
         self._timeline = timeline
         self.digest = healer.digest
         self.driving = threading.RLock()
-        """Held by the thread that drives the rank while a step is under way."""
+        """The lock of the thread that drives the rank while a step is running."""
         self._lock = threading.Lock()
-        """Held while another thread than the driver changes the rank."""
+        """The lock that is held while a thread other than the driver changes the rank."""
         self.offers: dict[int, ev.Offer] = {}
-        """Of the newest quorums, with what their members have told of themselves."""
+        """The offers of the newest quorums, with the records of their members."""
         self._unmet: dict[str, str] = {}
-        """Rendezvous addresses of the others in the last quorum, while that has not come to anything."""
+        """The rendezvous addresses of the other members of the last quorum, until its rendezvous succeeds."""
         self.quorum: Quorum | None = None
-        """The one whose members were met last: those of the running step."""
+        """The quorum of the last successful rendezvous, whose members make the running step."""
         self._form: Callable[[], None] | None = None
-        """Forms the gradients' group of that quorum, if that is yet to be begun."""
+        """A function that forms the gradients' process group of that quorum, if that has not started yet."""
         self._reported_quorum = 0
-        """The quorum in which a step was committed last."""
+        """The last quorum in which a step was committed."""
         self.error: Exception | None = None
-        """Why the last quorum that failed did."""
+        """The error of the last quorum that failed."""
         self.blocked_since: float | None = None
-        """Since when peers are waited for (monotonic clock); None when none are."""
+        """The monotonic time since which this rank has waited for its peers, or None."""
         self.finished = False
-        """Whether training has come to its own end."""
+        """Whether training has reached its end."""
         self._has_discarded = False
         mailbox.on_offer = self._offered
 
     def members(self) -> tuple[str, ...]:
-        """Return the names of the members that were met last, in the order of their ranks."""
+        """Return the replica ids of the last rendezvous, in the order of their ranks."""
         return () if self.quorum is None else tuple(seat.replica_id for seat in self.quorum.seats)
 
     def enterable(self) -> Quorum | None:
-        """Return the quorum that follows, if a vote can enter it now: its members have met."""
+        """Return the quorum's planned successor, if its members are connected so that a vote can enter it."""
         following = self.rank.following
         if following is None or following.seat(self.rank.replica_id) is None:
-            return following  # who is not in it has nobody to meet
+            return following  # a member that it excludes needs no connections
         return following if self.connections.is_ready(following.id) else None
 
-    # -- what other threads say ------------------------------------------------------------------------
+    # -- calls from other threads ----------------------------------------------------------------------
 
     def fail(
         self, error: Exception, *, quorum_id: int = 0, own: bool = False, left_out: bool = False
     ) -> bool:
-        """Note that the running quorum (`quorum_id`, or 0 for any) is over; say whether that is news."""
+        """Record that a quorum (0: the running one) has ended, and return whether that is new information."""
         with self._lock:
             news = self.rank.fail(first_line(error), quorum_id=quorum_id, own=own, left_out=left_out)
             if news:
@@ -140,20 +141,20 @@ class Quorums:
         return news
 
     def cut(self) -> None:
-        """End all work in flight in a quorum that is over."""
+        """Abort all work in flight in a quorum that has ended."""
         quorum, why = self.rank.quorum, self.rank.error
         if quorum is None or not why:
             return
         self.healer.abort(quorum.id)
         self.connections.abort(why)
         self.record("aborted")
-        if self.connections.group_votes is not None:  # who may be in a collective that works
+        if self.connections.group_votes is not None:  # other ranks may be in a collective that still works
             self._keeper.send(ev.Failed(quorum.id, why))
 
     def leave(self, why: str, *, asked: bool = True) -> None:
-        """This group is to leave the job: tell the keeper, and wait for nobody any more.
+        """Tell the keeper that this group is leaving the job, and stop waiting for other members.
 
-        `asked`: by somebody, before training has ended here.
+        `asked` means that an operator or a signal requested it before training had ended here.
         """
         if self.rank.leaving:
             return
@@ -164,7 +165,7 @@ class Quorums:
             self.cut()
 
     def _offered(self, offer: ev.Offer) -> bool:
-        """Take a quorum that is to follow the running one, and meet its members meanwhile."""
+        """Accept the running quorum's planned successor, and connect to its members in the background."""
         if not self._take(offer, follows=True):
             return False
         self.record("closing")
@@ -183,7 +184,7 @@ class Quorums:
                 self.cut()
 
     def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
-        """Take a quorum, if it is of use: one that `follows` the running one, or the next to enter."""
+        """Accept a quorum if it is usable. `follows` says whether it is the running quorum's successor."""
         with self._lock:
             if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
                 return False
@@ -193,21 +194,22 @@ class Quorums:
     # -- the driver --------------------------------------------------------------------------------------
 
     def advance(self, *, can_resume: Callable[[], bool] | None = None) -> None:
-        """Do what is next until a step can begin.
+        """Carry out phases until a step can begin.
 
-        With `can_resume`, until the one that is under way can go on or is lost, at most for `SAVE_S`; it says
-        whether the step can be averaged again. Raises like `Manager.start_step`.
+        With `can_resume`, stop when the running step can continue or is lost, and after `SAVE_S` at the
+        latest. `can_resume` returns whether the step's gradients can be reduced again. The method raises the
+        same errors as `Manager.start_step`.
         """
         rank = self.rank
         if rank.phase is Phase.READY and not (rank.error or rank.leaving or self.connections.group_votes):
-            return  # as before most steps: a single rank has nothing to agree on
+            return  # the usual case: a single rank has nothing to agree on
         until = None if can_resume is None else time.monotonic() + SAVE_S
         while True:
             self.agree()
             if rank.phase is Phase.READY:
                 self._form_once()
             if rank.phase is Phase.OUT:
-                if until is not None and not rank.resumes:  # the ranks have just agreed that it is lost
+                if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
                 self._ask(until)
             elif rank.phase is Phase.MEETING:
@@ -222,9 +224,10 @@ class Quorums:
                 break
 
     def agree(self, *, can_salvage: bool = False) -> bool:
-        """Agree with the other ranks of the group on how they stand; say whether the quorum is over for one.
+        """Exchange status with the other ranks of the group, and return whether the quorum has ended.
 
-        Then it is for all. `can_salvage`: the step under way could be averaged again in another quorum.
+        A quorum that has ended for one rank has ended for all. `can_salvage` says whether the gradients of
+        the running step could be reduced again in another quorum.
         """
         now, rank = time.monotonic(), self.rank
         try:
@@ -244,10 +247,11 @@ class Quorums:
         return bool(words[0])
 
     def end_with_group(self, error: GroupError) -> None:
-        """Another rank of this group has ended, and so does this one.
+        """Stop this rank because another rank of its group has exited.
 
         Raises:
-            FtkitError: always, and says what the keeper knows of it; or `Left`.
+            FtkitError: with the keeper's information about that rank.
+            Left: the group was asked to leave.
         """
         mailbox = self.mailbox
         mailbox.wait(lambda: mailbox.fatal or mailbox.leave is not None or mailbox.gone, LAST_WORD_S)
@@ -260,7 +264,7 @@ class Quorums:
     # -- the phases --------------------------------------------------------------------------------------
 
     def _ask(self, until: float | None) -> None:
-        """Ask for a quorum, and wait until one is offered; at `until`, give up the step that is under way."""
+        """Request a quorum and wait for an offer. Abandon the running step at the time `until`."""
         rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
         self.progress.mark(StepPhase.WAITING)
         self.connections.allow_meeting()
@@ -281,7 +285,7 @@ class Quorums:
             now = time.monotonic()
             if asked is None:
                 self.record("want")
-            # Again if the offer was of no use, or somebody may be reached now who could not before.
+            # Ask again if the offer was unusable, or if an unreachable host may have become reachable.
             if asked is None or offer is not None or (unreached and now - asked >= REPROBE_S):
                 asked, unreached = now, self._want(offered)
             if rank.leaving:
@@ -312,13 +316,14 @@ class Quorums:
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
-        """Wait for peers in the body; a quorum in which that fails has come to nothing."""
+        """Wait for peers in the body. If the wait fails, abort the quorum."""
         self.blocked_since = time.monotonic()
         quorum = self.rank.quorum
         try:
             yield
         except (GroupError, HealError) as error:
-            # Who joins those who train has lost nothing: they have left their quorum otherwise than planned.
+            # A joining replica has lost nothing: the training members only left their quorum differently than
+            # planned.
             level = logging.INFO if self.rank.joins else logging.WARNING
             logger.log(level, "quorum %d came to nothing: %s", quorum.id if quorum else 0, first_line(error))
             own, plan = self.healer.is_own_fault(error), self.rank.plan
@@ -330,13 +335,16 @@ class Quorums:
             self.blocked_since = None
 
     def _meet(self, can_resume: Callable[[], bool] | None) -> None:
-        """Meet the members of the quorum; who joins those who train waits here until their step has ended."""
+        """Run the rendezvous of the quorum.
+
+        A joining replica waits here until the members finish their step.
+        """
         rank, quorum = self.rank, self.rank.quorum
         assert quorum is not None, "there is somebody to meet"
         self.progress.mark(StepPhase.CONFIGURING)
         with self._waiting():
             self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
-            if not quorum.after:  # nobody trains meanwhile, and gradients may be waiting already
+            if not quorum.after:  # no member is training, and gradients may already be waiting
                 self._form_once()
             self.connections.meet(quorum, self.offers[quorum.id].records)
             if rank.resumes and not (can_resume is not None and can_resume()):
@@ -363,7 +371,7 @@ class Quorums:
             form()
 
     def _compare(self) -> None:
-        """Find out who holds other bits than most: they heal, too, and serve nobody."""
+        """Find the members that have diverged from the majority. They heal, and do not serve their state."""
         rank, own = self.rank, self.settings.replica_id
         self.progress.mark(StepPhase.HEALING)
         with self._waiting():
@@ -383,7 +391,7 @@ class Quorums:
             raise StateDiffers(own, self.healer.differing())
 
     def _heal(self) -> None:
-        """Send the state to who is behind, or receive it."""
+        """Send the state to the members that are behind, or receive it."""
         rank, quorum, plan = self.rank, self.rank.quorum, self.rank.plan
         assert quorum is not None, "there are members"
         assert plan is not None, "and a plan"
@@ -418,7 +426,7 @@ class Quorums:
             )
 
     def settled(self) -> bool:
-        """All members are in the quorum, at one version; say whether that is news."""
+        """Report once per quorum that all its members have the same version; return whether it was new."""
         quorum = self.quorum
         if quorum is None or self._reported_quorum == quorum.id:
             return False
@@ -429,7 +437,7 @@ class Quorums:
     # -- the end -----------------------------------------------------------------------------------------
 
     def _leave_job(self) -> None:
-        """Say goodbye and end training here, in order."""
+        """Leave the job gracefully, and stop training in this process."""
         why = self.rank.leaving
         self.say_goodbye(planned=self.rank.planned, finished=self.finished)
         if why == FINISHED:
@@ -443,9 +451,10 @@ class Quorums:
         raise Left(f"left the job in order ({why})")
 
     def say_goodbye(self, *, planned: bool = False, how: str = "left", finished: bool = False) -> None:
-        """Tell the keeper that the end of this process is no death, and wait until etcd knows.
+        """Tell the keeper that this process exits gracefully, and wait until etcd has recorded it.
 
-        `finished`: training has come to its own end, and who comes back now has nothing left to do.
+        `finished` means that training has reached its end, so that a replica that restarts has nothing left
+        to do.
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
@@ -461,7 +470,10 @@ class Quorums:
         self._timeline.record(kind, 0 if quorum is None else quorum.id, self.rank.version.step, **detail)
 
     def fence(self) -> str | None:
-        """I3: say why this member may not commit: it has not heard of etcd and may have been replaced."""
+        """Return why this member must not commit, or None.
+
+        Without contact to etcd it may be replaced (I3).
+        """
         silence = self.mailbox.silence_s()
         if silence <= self.settings.outage_grace:
             return None

@@ -1,6 +1,6 @@
-"""Collect the replicated state of a trainer from its parts, and hand a received one back to them.
+"""Collect the replicated state of a trainer from its parts, and load a received state into them.
 
-It knows names and callbacks; it does not know how the state travels.
+The module knows the names and callbacks of the parts. It does not know how the state is transferred.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ _STRUCTURE = "ftkit structure"
 """The key under which the state describes the structure of the declared models and optimizers."""
 
 _PLACES = {"last_epoch", "base_values"}
-"""In the state of a schedule of learning rates: torch's, timm's."""
+"""Keys that identify the state of a learning rate scheduler of torch or timm."""
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
-"""What functions raise that load another state than theirs; torch's modules raise a RuntimeError."""
+"""The errors that callbacks raise when a state does not fit. torch's modules raise a RuntimeError."""
 
 
 class StateRegistry:
@@ -51,29 +51,29 @@ class StateRegistry:
         self._declared: dict[str, Declared] = {}
         self._layouts: dict[str, list[str]] = {}
         self._ways: list[str] = []
-        """How what is averaged of each of them is sent."""
+        """For each model, a description of how its gradients are sent."""
         self._optimizers: list[torch.optim.Optimizer] = []
         self._create_state: CreateState | None = None
-        """Gives an optimizer the state that it has before its first step."""
+        """A function that creates an optimizer's initial state before its first step."""
         self._any_cut = False
-        """Whether all models may be divided in another way by each group."""
+        """Whether each group may use its own sharding layout for all models."""
         self._cut: str | None = None
         self._numbers: dict[torch.Tensor, int] = {}
-        """Counts the parameters that are divided, as all groups do."""
+        """The index of each sharded parameter, which is the same in all groups."""
         self.boxes: list[Box] = []
-        """Which part of each of them lies on this rank."""
+        """This rank's shard of each of these parameters."""
         self.divergence = Divergence()
         self._has_looked = False
-        """Whether the schedules were looked for."""
+        """Whether the state was checked for a missing scheduler."""
         self.in_callback = False
-        """Whether a part is being saved or loaded, by the user's own functions."""
+        """Whether one of the script's callbacks is saving or loading a part."""
         self.received = False
-        """Whether a peer's state was loaded, and the script has yet to be told."""
+        """Whether a peer's state was loaded, and the script's hooks have not been called yet."""
         self.beside_training = False
-        """Whether that happens on a thread beside training, which uses the models meanwhile."""
+        """Whether state is saved and loaded on a background thread, while training uses the models."""
 
     def register(self, name: str, load: Load, save: Save) -> None:
-        """Add a part; a name can be used once."""
+        """Add a part under a name that is not in use yet."""
         if name in self._parts:
             raise FtkitError(f"the state part {name!r} is registered already; choose another name")
         self._parts[name] = (load, save)
@@ -84,17 +84,17 @@ class StateRegistry:
         return sorted(self._parts)
 
     def take(self, name: str) -> tuple[Load, Save] | None:
-        """Leave a part out from now on, and return it if there was one."""
+        """Remove a part, and return it if it existed."""
         return self._parts.pop(name, None)
 
     def save(self) -> dict[str, object]:
-        """Return the live state of all parts, in the order of their names; tensors are not copied."""
+        """Return the live state of all parts, sorted by name. Tensors are not copied."""
         for model in () if self.beside_training else self._models.values():
             reshard(model)
         for optimizer in self._optimizers:
             if self._create_state and not optimizer.state:
-                # torch's `get_state_dict` would create it by a step. Adam counts that, and its first update
-                # would be a quarter smaller.
+                # torch's `get_state_dict` would create the state by running a step. Adam counts that step,
+                # and its first real update would be a quarter smaller.
                 with suppress(ConfigError):
                     self._create_state(optimizer)
         with self._calling():
@@ -107,7 +107,7 @@ class StateRegistry:
         return state
 
     def _look_for_schedules(self, state: object) -> None:
-        """Warn of a schedule that is not in the state: a replica that comes back would begin it anew."""
+        """Warn if a scheduler is missing from the state: a joiner would restart its schedule."""
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         if any("initial_lr" in group for group in groups) and not _has_key(state, _PLACES):
             logger.warning(
@@ -197,9 +197,10 @@ class StateRegistry:
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
     ) -> None:
-        """Note a model, so that a replica with a different one is refused with the first difference named.
+        """Declare a model, so that a different model is refused and a heal restores its structure.
 
-        `any_cut`: each group may divide it in its own way. `sent`: how its averages are sent.
+        `any_cut` says whether each group may use its own sharding layout. `sent` describes how the gradients
+        are sent.
         """
         if sent:
             self._ways.append(f"sent {sent}")
@@ -212,7 +213,7 @@ class StateRegistry:
     def declare_optimizer(
         self, optimizer: torch.optim.Optimizer, create_state: CreateState | None = None
     ) -> None:
-        """Note an optimizer, whose parameters and state are equal on all replicas."""
+        """Declare an optimizer, whose parameters and state must be equal on all replicas."""
         self._create_state = create_state or self._create_state
         mine = {id(p) for group in optimizer.param_groups for p in group["params"]}
         replaced = [
@@ -225,7 +226,7 @@ class StateRegistry:
         self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
 
     def digest(self) -> int:
-        """Return one number for all that must be equal on all replicas, as far as it was declared."""
+        """Return a hash of all declared state that must be equal on all replicas."""
         return digest(self._parameters(), self._optimizers, self.divergence.exempt)
 
     def examine(self, highest: Highest, *, is_up_to_date: bool) -> None:
@@ -233,16 +234,16 @@ class StateRegistry:
         self.divergence.examine(self._models, self._optimizers, highest, is_up_to_date=is_up_to_date)
 
     def _parameters(self) -> list[torch.Tensor]:
-        """Return those of all models, none of which holds weights that FSDP2 has gathered any more."""
+        """Return the parameters of all models, after freeing any weights that FSDP2 has gathered."""
         for model in self._models.values():
             reshard(model)
         return [p for model in self._models.values() for p in model.parameters()]
 
     def cut(self, ranks: int) -> str:
-        """Return a digest of how this rank's part is cut out of the models, and note which part that is.
+        """Return a hash of this rank's sharding layout, and record its shards.
 
-        Empty if all groups must do it alike. `ranks` is how many this group has. That is decided once: later
-        the models may be in use.
+        The result is empty if all groups must use the same layout. `ranks` is the size of this group. The
+        result is computed only once, because the models may be in use later.
         """
         if self._cut is None:
             known = self._optimizers and all(map(is_elementwise, self._optimizers))
@@ -253,11 +254,11 @@ class StateRegistry:
         return self._cut
 
     def numbered(self, parts: Mapping[torch.Tensor, torch.Tensor]) -> list[Part]:
-        """Return what there is of some parameters, with the numbers by which all groups know them."""
+        """Return the local shards of some parameters, with the indices by which all groups identify them."""
         return [(self._numbers[parameter], part) for parameter, part in parts.items()]
 
     def total(self, shares: Shares) -> int:
-        """Return this rank's part of what `digest` says where the groups divide the models differently."""
+        """Return this rank's contribution to the state's hash, for groups with different sharding layouts."""
 
         def counts(parameter: torch.Tensor, tensor: torch.Tensor) -> bool:
             number = self._numbers.get(parameter)
@@ -267,9 +268,9 @@ class StateRegistry:
         return total(self._parameters(), self._optimizers, counts, self.divergence.exempt)
 
     def gpu(self) -> torch.device | None:
-        """Return where all that is trained lies, if that is a GPU.
+        """Return the GPU that holds all trainable parameters, or None if some are not on a GPU.
 
-        With CPU offload FSDP2 keeps parameters, and gradients, on the host.
+        With CPU offload, FSDP2 keeps parameters and gradients on the host.
         """
         found = {p.device for model in self._models.values() for p in model.parameters() if p.requires_grad}
         if {device.type for device in found} != {"cuda"}:
@@ -296,7 +297,7 @@ def _mapped(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> 
 
 
 def _has_key(state: object, keys: set[str]) -> bool:
-    """Say whether any dictionary within a state has one of these keys."""
+    """Return whether any dict in a state has one of these keys."""
     if isinstance(state, Mapping):
         return not keys.isdisjoint(state) or any(_has_key(value, keys) for value in state.values())
     return isinstance(state, list | tuple) and any(_has_key(value, keys) for value in state)
@@ -313,7 +314,7 @@ def _misfit(name: str, error: Exception) -> JobMismatch:
 
 
 def can_be_sent(part: object) -> bool:
-    """Say whether a replica that joins could be given this."""
+    """Return whether a value can be sent to a joining replica."""
     try:
         flatten(part)
     except UnsupportedState:
@@ -322,9 +323,9 @@ def can_be_sent(part: object) -> bool:
 
 
 def reshard(model: torch.nn.Module) -> None:
-    """Let go of weights that FSDP2 has gathered: the next forward would not see those that are healed."""
+    """Free the weights that FSDP2 has gathered. The next forward pass would otherwise miss a heal."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
-    if fsdp is None:  # then nothing is sharded, and importing it would take its time
+    if fsdp is None:  # nothing is sharded, and the import would be slow
         return
     for part in model.modules():
         if isinstance(part, fsdp.FSDPModule):
@@ -332,5 +333,5 @@ def reshard(model: torch.nn.Module) -> None:
 
 
 def fingerprint(layout: tuple[str, ...]) -> str:
-    """Digest a layout; empty when there is none."""
+    """Return the hash of a layout, or an empty string if the layout is empty."""
     return hashlib.sha256("\n".join(layout).encode()).hexdigest()[:32] if layout else ""
