@@ -108,7 +108,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         # Fabric fills in these two attributes from `devices` and `num_nodes`.
         self.parallel_devices = parallel_devices
         self._num_nodes = 1
-        self._device_index = 0
+        self._device_index = self._num_frozen = 0
         self._unreadable = UnreadableCheckpoint()
         self.global_rank = self.local_rank = 0
         self.world_size = 1
@@ -213,6 +213,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         replica = self._prepared.model(module, **self._options.ddp)
         if replica is not None:
             self._options.register_hook(replica)
+        elif not self.manager.quorum_id:  # the script may update a frozen model itself, as a moving average
+            self._num_frozen += 1
+            name = f"frozen{self._num_frozen}"
+            self.manager.register_state_dict_fn(name, module.load_state_dict, module.state_dict)
         return module
 
     _has_scaler = False

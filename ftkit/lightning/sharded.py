@@ -13,6 +13,7 @@ from torch import nn
 
 from ftkit.algorithms.hsdp import shard
 from ftkit.errors import ConfigError
+from ftkit.frameworks.numbers import average_statistics
 from ftkit.lightning.ranks import (
     RanksOfGroup,
     is_sharded,
@@ -30,6 +31,8 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
     """A replica is a group of processes, which hold a part of the model each."""
 
     shards = True
+    _averaged_at = 0
+    """The step at which BatchNorm's running statistics were last averaged."""
 
     def model_to_device(self) -> None:
         """Move the model to the device of this process, unless `configure_model` has sharded it there."""
@@ -50,6 +53,17 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
             for part in _parts(module):
                 shard(part, mesh=self._mesh)
         return model
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Average BatchNorm's statistics first, because the buffers of a sharded model are not broadcast.
+
+        Otherwise the groups would get different results, and might change their learning rates differently.
+        """
+        manager = self._reachable
+        if manager is not None and self._averaged_at != manager.current_step():
+            self._averaged_at = manager.current_step()
+            average_statistics(manager, self.lightning_module)
+        return super().validation_step(*args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return what the first process of this group has; what replicas decide is told by one of them."""

@@ -138,7 +138,7 @@ class SharedState:
         self._strategy.loaders.reload(self._received["loaders_epoch"])
         self.attributes.observe()
         running, module._current_fx_name = module._current_fx_name, "on_train_epoch_start"
-        with _fixed_param_groups(self._strategy.optimizers):
+        with _fixed_structure(trainer):
             for callback in trainer.callbacks:
                 callback.on_train_epoch_start(trainer, module)
             module.on_train_epoch_start()
@@ -187,9 +187,14 @@ class SharedState:
 
 
 @contextmanager
-def _fixed_param_groups(optimizers: list[Any]) -> Iterator[None]:
-    """Make `add_param_group` do nothing, because the heal has already added the groups of the peers."""
-    optimizers = list(optimizers)
+def _fixed_structure(trainer: Any) -> Iterator[None]:
+    """Keep hooks from changing the structure again, because the heal has already restored that of the peers.
+
+    New submodules are kept only if a hook has also built a new optimizer, which holds their parameters.
+    """
+    optimizers = list(trainer.optimizers)
+    tables = [(m._modules, m._parameters, m._buffers) for m in trainer.lightning_module.modules()]
+    before = [(table, dict(table)) for triple in tables for table in triple]
     for optimizer in optimizers:
         optimizer.add_param_group = lambda param_group: None
     try:
@@ -197,6 +202,10 @@ def _fixed_param_groups(optimizers: list[Any]) -> Iterator[None]:
     finally:
         for optimizer in optimizers:
             del optimizer.add_param_group
+    if optimizers == trainer.optimizers:
+        for table, entries in before:
+            table.clear()
+            table.update(entries)
 
 
 def _host_copy(state: Any) -> Any:

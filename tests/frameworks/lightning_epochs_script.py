@@ -5,8 +5,10 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import signal
 import time
+from pathlib import Path
 from typing import Any
 
 import lightning
@@ -21,11 +23,18 @@ class NoJson:
     """What cannot be sent to another replica."""
 
 
+def die_while_copying(source: str, destination: str) -> None:
+    os.remove(source)
+    Path(destination).write_bytes(b"half a checkpoint")
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 class Model(lightning.LightningModule):
     """Its penalty grows with each epoch, and is kept by Lightning's hooks for checkpoints."""
 
-    def __init__(self, die_at: int, ends_by: str) -> None:
+    def __init__(self, die_at: int, ends_by: str, dies_in_save: bool) -> None:
         super().__init__()
+        self.dies_in_save = dies_in_save
         self.net = torch.nn.Linear(4, 1)
         self.penalty, self.die_at, self.ends_by = 0.0, die_at, ends_by
 
@@ -36,6 +45,8 @@ class Model(lightning.LightningModule):
         if self.current_epoch == 2 and self.ends_by:
             number, self.ends_by = signal.Signals[self.ends_by], ""
             os.kill(os.getpid(), number)
+        if self.current_epoch == 2 and self.dies_in_save:
+            shutil.move = die_while_copying  # Lightning writes a temporary file, and then moves it
         self.log("loss", abs(self.current_epoch - 2.0))  # this epoch is the best one
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> torch.Tensor:
@@ -67,12 +78,13 @@ def main() -> None:
     parser.add_argument("--until")
     parser.add_argument("--die-at", type=int, default=-1)
     parser.add_argument("--evaluation-ends-by", default="")
+    parser.add_argument("--dies-in-save", action="store_true")
     parser.add_argument("--epochs", type=int, default=4)
     parser.add_argument("--folder")
     args = parser.parse_args()
     lightning.seed_everything(1)
     torch.set_num_threads(1)
-    model, inputs = Model(args.die_at, args.evaluation_ends_by), torch.randn(64, 4)
+    model, inputs = Model(args.die_at, args.evaluation_ends_by, args.dies_in_save), torch.randn(64, 4)
     data = TensorDataset(inputs, inputs.sum(1, keepdim=True))
     best = [ModelCheckpoint(args.folder, monitor="loss")] if args.folder else []
     trainer = lightning.Trainer(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import signal
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -89,6 +90,22 @@ def test_the_writer_is_lost_in_an_evaluation(
         assert [found[59] for found in begun] == [begun[0][59]] * 2
     assert Path(other["best"]).name.startswith("epoch=2-")
     assert Path(other["best"]).exists()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_peer_writes_the_checkpoint_whose_writer_dies_during_the_save(
+    cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
+) -> None:
+    job = cluster(etcd_url, min_replicas=1, expected_replicas=2)
+    job.trainer = SCRIPT.with_name("lightning_epochs_script.py")
+    words = ("--folder", tmp_path / "saved", "--epochs", 4)
+    first = job.start("trainer-0", *words, "--dies-in-save")
+    (other,) = job.wait_end([job.start("trainer-1", *words)], PATIENCE_S)
+    assert not first.alive
+    assert [*(tmp_path / "saved").glob("*.ckpt")] == [Path(other["best"])]
+    assert Path(other["best"]).name.startswith("epoch=2-")
+    assert zipfile.is_zipfile(other["best"])
 
 
 @pytest.mark.slow
