@@ -1,61 +1,69 @@
-"""Hugging Face's Accelerate over replicas that come and go.
+"""Provide an `Accelerator` whose processes are the replicas of a fault tolerant job.
 
-    from ftkit.accelerate import Accelerator  # instead of: from accelerate import Accelerator
-
-The script keeps its loop, and all that it prepares is prepared for replicas any of which may be lost.
+The script keeps its loop. Everything that it prepares or registers for checkpointing is healed.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
-from pathlib import Path
+import logging
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import accelerate
 import torch
 from accelerate.data_loader import DataLoaderStateMixin
-from accelerate.state import GradientState, PartialState
-from accelerate.utils import DistributedType, recursively_apply, send_to_device
+from accelerate.state import GradientState
+from accelerate.utils import InitProcessGroupKwargs, recursively_apply, send_to_device
 
-from ftkit.errors import ConfigError
-from ftkit.frameworks import numbers
-from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_of, place_to_save
+from ftkit.accelerate import options
+from ftkit.accelerate.processes import Processes
+from ftkit.accelerate.saving import Checkpoints
+from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.state import can_be_sent
 
-__all__ = ["Accelerator"]
+logger = logging.getLogger(__name__)
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate has no types that mypy could follow
-    """Accelerate's own, where each process is one replica, and any of them may be lost.
+    """Accelerate's `Accelerator`, where each process is one replica that may fail and rejoin.
 
-    A step that fails changes nothing, and its samples come with the next batch. To let a lost replica come
-    back into the running epoch, count them by `accelerator.epochs(3)` instead of `range(3)`. `num_processes`
-    is the number of replicas that are there. docs/transformers.md says more.
+    A step that fails changes nothing, and its batches are drawn again. Count epochs with
+    `accelerator.epochs(3)` instead of `range(3)`, so that a restarted replica continues in the running
+    epoch. `num_processes` is the number of replicas in the quorum. See docs/transformers.md.
 
     Args:
-        arguments: what Accelerate's own takes.
-        settings: the same by name, and what `ftkit.Manager` takes: `min_replicas`, `job`, `etcd` …
+        arguments: the positional arguments of Accelerate's class.
+        settings: its keyword arguments, and those of `ftkit.Manager`, such as `min_replicas` and `etcd`.
+
+    Raises:
+        ConfigError: an option cannot work over replicas; docs/options.md lists them.
     """
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
-        known = inspect.signature(accelerate.Accelerator).parameters
-        own = {name: settings.pop(name) for name in [*settings] if name in known}
+        signature = inspect.signature(accelerate.Accelerator)
+        own = {name: settings.pop(name) for name in [*settings] if name in signature.parameters}
+        options.check_arguments(signature.bind(*arguments, **own).arguments)
         super().__init__(*arguments, **own)
-        if self.distributed_type != DistributedType.NO:
-            raise ConfigError(
-                "each process is a replica here; start them by `ftkit launch --groups N`, without torchrun "
-                "or accelerate launch"
-            )
+        options.check_accelerator(self)
+        handler = self.init_handler
+        if isinstance(handler, InitProcessGroupKwargs):
+            if handler.backend != InitProcessGroupKwargs.backend:  # the default does not depend on the device
+                options.check_backend("InitProcessGroupKwargs.backend", handler.backend, self.device)
+            settings = options.with_timeout(settings, handler.timeout)
         self._prepared = Prepared(**settings)
-        self.register_for_checkpointing(self._prepared)
+        self._checkpoints = Checkpoints(self._prepared, self.project_configuration)
+        super().register_for_checkpointing(self._checkpoints)
         scaler: Any = getattr(self, "scaler", None)
         if scaler is not None:
             self.scaler = self._prepared.scaler(scaler)
         self._trackers_wanted: tuple[Any, Any] | None = None
-        self._take_place()
-        engine_of(self.manager).on_quorum(self._take_place)
+        self._processes = Processes(self.manager, self.state, distributed=True)
+        self._companions: list[Any] = []
+        """The models that are not trained, and the objects that are registered for checkpointing."""
+        self.manager.register_state_dict_fn("companions", self._load_companions, self._save_companions)
 
     @property
     def manager(self) -> Manager:
@@ -63,46 +71,39 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return self._prepared.manager
 
     def epochs(self, number: int) -> Iterator[int]:
-        """Count passes over the data as the job does: who joins in the third one begins with that."""
+        """Yield the job's epoch numbers: a replica that joins during the third epoch starts with that one."""
         try:
-            yield from self._prepared.epochs(number)
-        finally:  # also where the script breaks off
-            self._take_place()
-
-    def _take_place(self, saves: bool = False) -> None:
-        """Let Accelerate know which of the processes this one is: one of them prints, logs and saves."""
-        rank, number = place_of(self.manager)
-        if saves:
-            rank = place_to_save(self.manager)
-        for state in (PartialState(), self.state):
-            state.process_index = state.local_process_index = rank
-            state.num_processes = number
+            for epoch in self._prepared.epochs(number):
+                self._checkpoints.check_loaded()
+                self._processes.refresh()
+                yield epoch
+        finally:  # also when the script breaks out of the loop
+            self._processes.refresh()
 
     @property
     def is_main_process(self) -> bool:
-        """Whether this replica prints, logs and saves: not while the others have gone on without it."""
-        own = self.__dict__.get("_prepared")  # Accelerate asks while it is being made
-        return bool(super().is_main_process) and not (
-            own is not None and engine_of(own.manager).is_left_out()
-        )
+        """Whether this replica prints, logs and saves. An excluded replica does not, as its state is old."""
+        prepared = self.__dict__.get("_prepared")  # Accelerate reads this property in its constructor
+        is_excluded = prepared is not None and engine_of(prepared.manager).is_left_out()
+        return bool(super().is_main_process) and not is_excluded
 
-    # -- what is prepared --------------------------------------------------------------------------------
+    # -- preparing ---------------------------------------------------------------------------------------
 
     def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
-        """Average the model's gradients from now on."""
+        """Heal the model, and average its gradients unless it is frozen or only evaluated."""
         model = super().prepare_model(model, device_placement, evaluation_mode)
-        if not evaluation_mode:
-            self._prepared.model(model)
+        if evaluation_mode or self._prepared.model(model, **options.ddp_options(self)) is None:
+            self._heal(model)
         return model
 
     def prepare_optimizer(self, optimizer: torch.optim.Optimizer, device_placement: Any = None) -> Any:
-        """Let the optimizer vote before it updates."""
+        """Make the optimizer vote before it updates."""
         if not getattr(optimizer, "_is_accelerate_prepared", False):
             optimizer, device_placement = self._prepared.optimizer(optimizer), False
         return super().prepare_optimizer(optimizer, device_placement)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
-        """Heal the schedule."""
+        """Heal the scheduler, and undo its step after a failed step."""
         if not getattr(scheduler, "_is_accelerate_prepared", False):
             self._prepared.schedule(scheduler)
         return super().prepare_scheduler(scheduler)
@@ -110,69 +111,129 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def prepare_data_loader(
         self, data_loader: Any, device_placement: bool | None = None, slice_fn_for_dispatch: Any = None
     ) -> Any:
-        """Deal the samples out in training."""
+        """Return a loader that assigns its batches to the replicas during training."""
+        if slice_fn_for_dispatch is not None:
+            raise options.refuse("slice_fn_for_dispatch", "use dispatch_batches=False")
         if isinstance(data_loader, _Loader):
             return data_loader
         placed = self.device_placement if device_placement is None else device_placement
-        return self._prepared.loader(data_loader, _Loader, device=self.device if placed else None)
+        device = self.device if placed else None
+        return self._prepared.loader(data_loader, _Loader, config=self.dataloader_config, device=device)
+
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """Save, load and heal these objects, such as an EMA of the weights."""
+        super().register_for_checkpointing(*objects)
+        for found in objects:
+            if isinstance(found, torch.optim.lr_scheduler.LRScheduler) and not self.manager.quorum_id:
+                self._prepared.schedule(found)
+            elif can_be_sent(found.state_dict()):
+                self._heal(found)
+            else:
+                logger.warning(
+                    "a replica that joins will not receive the state of %s, because its state_dict() holds "
+                    "something other than tensors, numbers, strings, lists and dicts",
+                    type(found).__name__,
+                )
+
+    def _heal(self, companion: Any) -> None:
+        if not any(companion is known for known in self._companions):
+            self._companions.append(companion)
+
+    def _save_companions(self) -> list[Any]:
+        return [companion.state_dict() for companion in self._companions]
+
+    def _load_companions(self, states: Any) -> None:
+        # The peers may have prepared more since they began, for example a model to evaluate.
+        for companion, state in zip(self._companions, states, strict=False):
+            companion.load_state_dict(state)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        """After `load_state` the data goes on by itself."""
-        return (
-            dataloader
-            if isinstance(dataloader, _Loader)
-            else super().skip_first_batches(dataloader, num_batches)
-        )
+        """Return a prepared loader unchanged, because `load_state` has restored its position."""
+        if isinstance(dataloader, _Loader):
+            return dataloader
+        return super().skip_first_batches(dataloader, num_batches)
 
     def no_sync(self, model: Any) -> AbstractContextManager[None]:
-        """Accumulate the gradients of backward passes in here."""
+        """Accumulate gradients on this replica within the context."""
         return self._prepared.no_sync(model)
 
-    def save_state(self, output_dir: Any = None, **more: Any) -> Any:
-        """Write a checkpoint; one with an automatic name is written by one replica, under the next number."""
-        if engine_of(self.manager).is_left_out():
-            return None  # what it has is old
-        self._take_place(saves=True)
-        names = self.project_configuration
-        if names.automatic_checkpoint_naming:
-            if not self.is_main_process:  # it would find the other one's folder in its way
-                return None
-            folders = Path(self.project_dir, "checkpoints").glob("checkpoint_*")
-            taken = [int(folder.name.rpartition("_")[2]) for folder in folders]
-            names.iteration = max(names.iteration, max(taken, default=-1) + 1)
-        return super().save_state(output_dir, **more)
+    def join_uneven_inputs(self, joinables: Any, even_batches: Any = None) -> AbstractContextManager[Any]:
+        """Return an empty context, because prepared loaders give all replicas the same number of steps."""
+        if even_batches not in (None, self.even_batches):
+            raise options.refuse("join_uneven_inputs(even_batches=...)", "set it in DataLoaderConfiguration")
+        return nullcontext(joinables)
 
-    # -- what replicas tell each other -------------------------------------------------------------------
+    # -- checkpoints -------------------------------------------------------------------------------------
+
+    def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **more: Any) -> Any:
+        """Write a checkpoint, so that a crash leaves either the old files or the new ones.
+
+        With automatic names, one replica writes under the next free number, and the others return None.
+        """
+        if engine_of(self.manager).is_left_out():
+            return None  # its state is out of date
+        self._processes.refresh(place_to_save(self.manager))
+        if self.project_configuration.automatic_checkpoint_naming and not self.is_main_process:
+            return None
+        save = super().save_state
+        return self._checkpoints.save(lambda folder: save(folder, safe_serialization, **more), output_dir)
+
+    def load_state(self, input_dir: Any = None, *arguments: Any, **more: Any) -> None:
+        """Load a checkpoint. If it is damaged, use an older one or the state of the other replicas."""
+        load = super().load_state
+        self._checkpoints.load(lambda folder: load(folder, *arguments, **more), input_dir)
+
+    # -- collectives -------------------------------------------------------------------------------------
+
+    def _scope(self) -> AbstractContextManager[None]:
+        """Return the context for a collective. In evaluation each replica has all samples, so it is local."""
+        loader = self.gradient_state.active_dataloader
+        with torch.set_grad_enabled(torch.is_grad_enabled() or getattr(loader, "trains", False)):
+            return nullcontext() if self._prepared.is_training() else self._processes.single()
 
     def gather(self, tensor: Any) -> Any:
-        """Return the rows of all replicas in training; in `eval()` each of them has all of the data."""
-        return self._ask(
-            lambda own: torch.cat(numbers.gather(self.manager, own if own.dim() else own[None])), tensor
-        )
+        """Concatenate the tensors of all replicas in training. In evaluation, return this replica's."""
+        with self._scope():
+            return self._processes.gather(tensor)
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        """Gather tensors or lists as `gather` does, without the samples that pad an epoch's last batch."""
+        if not use_gather_object and _holds_only_tensors(input_data):
+            return super().gather_for_metrics(input_data)
+        with self._scope():
+            gathered = self._processes.gather_object(input_data)
+        return super().gather_for_metrics(gathered, use_gather_object=True)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        """Reduce numbers over the replicas in training; in `eval()` each of them has all of the data."""
-        if reduction == "none":
-            return tensor
-        return self._ask(lambda own: numbers.reduce(self.manager, own, reduction), tensor)
+        """Reduce tensors over the replicas in training. In evaluation, return this replica's."""
+        with self._scope():
+            return self._processes.reduce(tensor, reduction, scale)
 
-    def _ask(self, question: Callable[[torch.Tensor], torch.Tensor], tensors: Any) -> Any:
-        if not self._prepared.is_training():
-            return tensors
-        if not self.manager.quorum_id:  # before the first step nobody knows how many replicas there are
-            self.manager.join()
-        answers = recursively_apply(question, tensors, error_on_other_type=True)
-        self._take_place()  # others may have been lost
-        return answers
+    def pad_across_processes(
+        self, tensor: Any, dim: int = 0, pad_index: float = 0, pad_first: bool = False
+    ) -> Any:
+        """Pad tensors to the largest size of any replica in training, so that they can be gathered."""
+        with self._scope():
+            return self._processes.pad_across_processes(tensor, dim, pad_index, pad_first)
 
-    # -- logs, and the end -------------------------------------------------------------------------------
+    def check_trigger(self) -> bool:
+        """Return whether any replica has called `set_trigger`, also in evaluation."""
+        flag: Any = self.__dict__.get("flag_tensor")
+        self.flag_tensor = None
+        return bool(self._processes.reduce(torch.tensor(0 if flag is None else int(flag))))
+
+    def wait_for_everyone(self) -> None:
+        """Wait for the other replicas of the quorum. Before the job is joined, this returns at once."""
+        self._processes.wait_for_everyone()
+
+    # -- logging and shutdown ----------------------------------------------------------------------------
 
     def init_trackers(self, *arguments: Any, **settings: Any) -> None:
-        """Remember them until this replica is the one that logs."""
+        """Keep the arguments, and create the trackers when this replica first logs as the main process."""
         self._trackers_wanted = arguments, settings
 
     def log(self, values: dict[str, Any], step: int | None = None, log_kwargs: Any = None) -> None:
-        """Log on one replica; when it is lost, another one does."""
+        """Log on the main process. If that replica is lost, another one takes over."""
         if self.is_main_process:
             if self._trackers_wanted is not None:
                 (arguments, settings), self._trackers_wanted = self._trackers_wanted, None
@@ -180,27 +241,47 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
             super().log(values, step, log_kwargs)
 
     def end_training(self) -> None:
-        """Leave the job."""
+        """Finish the trackers and leave the job."""
         super().end_training()
         self.manager.shutdown()
 
 
+def _holds_only_tensors(data: Any) -> bool:
+    try:
+        recursively_apply(lambda tensor: tensor, data, error_on_other_type=True)
+    except TypeError:
+        return False
+    return True
+
+
 class _Loader(PreparedLoader, DataLoaderStateMixin):  # type: ignore[misc]  # as above
-    """Tells Accelerate when a pass ends, for gradients that are accumulated."""
+    """A prepared loader that reports the end of an epoch to Accelerate, for gradient accumulation."""
 
     _is_accelerate_prepared = True
-    _splits = True
+    remainder: int
+    trains = False
+    """Whether the running loop is a training loop."""
 
-    def __init__(self, prepared: Prepared, loader: Any, name: str, device: torch.device | None) -> None:
-        super().__init__(prepared, loader, name)
-        self._device = device
+    def __init__(
+        self, prepared: Prepared, loader: Any, name: str, config: Any, device: torch.device | None
+    ) -> None:
+        super().__init__(prepared, loader, name, splits=config)
+        self._device, self._non_blocking = device, config.non_blocking
         self.gradient_state = GradientState()
 
     def __iter__(self) -> Iterator[Any]:
         self.begin()
+        manager, padded_at = self._prepared.manager, self.remainder
+        self.trains = self._prepared.is_training()
         try:
             for batch in super().__iter__():
                 self.end_of_dataloader = self.is_at_end
-                yield batch if self._device is None else send_to_device(batch, self._device)
+                if self.trains and self.is_at_end:
+                    # `gather_for_metrics` drops the padding, which is laid out for the planned replicas.
+                    is_planned = manager.num_participants() == manager.planned_replicas()
+                    self.remainder = padded_at if is_planned else 0
+                if self._device is not None:
+                    batch = send_to_device(batch, self._device, non_blocking=self._non_blocking)
+                yield batch
         finally:
             self.end()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import struct
 from typing import Any
 
 import torch
@@ -10,6 +10,8 @@ import torch.distributed as dist
 
 from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager
+
+_FIRST_ROUND_BYTES = 64
 
 
 def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tensor:
@@ -38,20 +40,47 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
 
 
 def gather(manager: Manager, tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Return the tensors of all replicas, which may have different numbers of rows."""
-    own = len(tensor) if tensor.dim() else 1
-    longest = max(round(length) for (length,) in _share(manager, [float(own)]))
-    padded = torch.zeros(longest, math.prod(tensor.shape[1:]), dtype=torch.double)
-    padded[:own] = tensor.detach().double().reshape(own, padded.shape[1])
-    found = []
-    # With the rows their number once more: somebody who has told it may be lost by now.
-    for number, *values in _share(manager, [float(own), *padded.flatten().tolist()]):
-        length = round(number)
-        part = torch.tensor(values, dtype=torch.double).reshape(padded.shape)[:length]
-        part = part if tensor.is_floating_point() else part.round()
-        shape = (length, *tensor.shape[1:]) if tensor.dim() else ()
-        found.append(part.to(tensor.device, tensor.dtype).reshape(shape))
-    return found
+    """Return the tensor of each replica, bit for bit. The shapes and dtypes may differ between replicas."""
+    return [decode(part, tensor.device) for part in exchange(manager, encode(tensor))]
+
+
+def encode(tensor: torch.Tensor) -> bytes:
+    """Serialize a tensor as one line with its dtype and shape, followed by its raw bytes."""
+    header = " ".join([str(tensor.dtype).removeprefix("torch."), *map(str, tensor.shape)])
+    flat = torch.empty(tensor.numel(), dtype=tensor.dtype).copy_(tensor.detach().flatten())
+    return header.encode() + b"\n" + flat.view(torch.uint8).numpy().tobytes()
+
+
+def decode(payload: bytes, device: torch.device) -> torch.Tensor:
+    """Return the tensor that `encode` has serialized."""
+    header, _, data = payload.partition(b"\n")
+    name, *sizes = header.decode().split()
+    dtype, shape = getattr(torch, name), [int(size) for size in sizes]
+    flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype)
+    return flat.reshape(shape).to(device)
+
+
+def exchange(manager: Manager, payload: bytes) -> list[bytes]:
+    """Return the payload of each replica that answers, in the order of their ranks.
+
+    A short payload takes one round trip. A longer one takes a second round trip of the right size.
+    """
+    rows = _share_bytes(manager, payload, _FIRST_ROUND_BYTES)
+    longest = max(length for length, _ in rows)
+    if longest > _FIRST_ROUND_BYTES:
+        rows = _share_bytes(manager, payload, longest)
+    return [data[:length] for length, data in rows]
+
+
+def _share_bytes(manager: Manager, payload: bytes, size: int) -> list[tuple[int, bytes]]:
+    """Return the length and the first `size` bytes of each replica's payload.
+
+    The bytes are sent as 32-bit words, which a double holds exactly even after it was averaged.
+    """
+    words = struct.Struct(f"<{-(-size // 4)}I")
+    own = words.unpack(payload[: words.size].ljust(words.size, b"\0"))
+    rows = _share(manager, [len(payload), *own])
+    return [(round(length), words.pack(*map(round, values))) for length, *values in rows]
 
 
 def tell(manager: Manager, value: Any, source: int) -> Any:

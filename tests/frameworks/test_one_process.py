@@ -186,12 +186,12 @@ def test_trl(tmp_path: Path) -> None:
 
 def test_more_replicas_than_an_epoch_counts_are_told(caplog: pytest.LogCaptureFixture) -> None:
     """Else three epochs are six passes over the data, and nobody knows."""
-    from ftkit.transformers.callback import _warn_of_passes
+    from ftkit.transformers.run import warn_of_passes
 
-    assert not _warn_of_passes(3.0, 2, 2)
+    assert not warn_of_passes(3.0, 2, 2)
     assert not caplog.records
-    assert _warn_of_passes(3.0, 4, 2)
-    assert "num_train_epochs=3 is 6 passes over it. Give FtkitCallback(min_replicas=4)" in caplog.text
+    assert warn_of_passes(3.0, 4, 2)
+    assert "num_train_epochs=3 makes 6 passes over the data. Set expected_replicas=4" in caplog.text
 
 
 def test_accelerate_numbers_its_checkpoints_on_one_replica(tmp_path: Path) -> None:

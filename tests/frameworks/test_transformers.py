@@ -9,22 +9,10 @@ from statistics import fmean
 
 import pytest
 
-from ftkit.transformers.callback import _whole
 from tests.runtime.cluster import Cluster
 
 SCRIPT = Path(__file__).with_name("transformers_script.py")
 PATIENCE_S = 180.0
-
-
-def test_a_checkpoint_whose_writer_died_is_left_out(tmp_path: Path) -> None:
-    for step in (9, 10):
-        (tmp_path / f"checkpoint-{step}").mkdir()
-    newest = tmp_path / "checkpoint-10"
-    assert _whole(True, str(tmp_path)) == str(newest)
-    (newest / "unfinished").touch()
-    assert _whole(True, str(tmp_path)) == _whole(str(newest), "") == str(tmp_path / "checkpoint-9")
-    (tmp_path / "checkpoint-9" / "unfinished").touch()
-    assert _whole(True, str(tmp_path)) is None
 
 
 @pytest.mark.slow

@@ -1,0 +1,98 @@
+"""Write and choose checkpoint folders so that a crash during a save leaves a usable checkpoint."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from urllib.parse import quote
+
+from ftkit.errors import FtkitError
+
+logger = logging.getLogger(__name__)
+
+_WRITING = ".ftkit-writing-"
+"""The prefix of a subfolder whose files are still being written."""
+
+_WRITTEN = ".ftkit-written-"
+"""The prefix of a subfolder whose files are complete, and are being moved into the checkpoint folder."""
+
+
+@contextmanager
+def staged(folder: Path, writer: str) -> Iterator[Path]:
+    """Yield an empty folder whose files replace those in `folder` when the context exits.
+
+    One rename commits the save. A crash before it leaves the old files as they were, and after it
+    `finish_save` completes the work. Other files in `folder` are kept.
+    """
+    finish_save(folder)
+    name = quote(writer, safe="")
+    staging = folder / f"{_WRITING}{name}"
+    shutil.rmtree(staging, ignore_errors=True)  # what this writer left when it crashed
+    staging.mkdir(parents=True)
+    yield staging
+    staging.rename(folder / f"{_WRITTEN}{name}")
+    finish_save(folder)
+
+
+def finish_save(folder: Path) -> None:
+    """Move the files of a committed save into place. Several replicas may do this at the same time."""
+    for written in folder.glob(f"{_WRITTEN}*"):
+        for path in [Path(root, name) for root, _, names in os.walk(written) for name in names]:
+            target = folder / path.relative_to(written)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileNotFoundError):
+                path.replace(target)
+        shutil.rmtree(written, ignore_errors=True)
+
+
+def numbered(parent: Path, prefix: str) -> dict[int, Path]:
+    """Return the folders that are named `prefix` followed by a number, with the highest number first."""
+    pattern = re.compile(re.escape(prefix) + r"(\d+)")
+    paths = parent.iterdir() if parent.is_dir() else ()
+    found = {int(match[1]): path for path in paths if (match := pattern.fullmatch(path.name))}
+    return {number: found[number] for number in sorted(found, reverse=True) if found[number].is_dir()}
+
+
+def with_older(folder: Path) -> list[Path]:
+    """Return a checkpoint folder, followed by the folders that have its name with a lower number."""
+    match = re.fullmatch(r"(.*?)(\d+)", folder.name)
+    if match is None:
+        return [folder]
+    siblings = numbered(folder.parent, match[1])
+    return [folder, *(path for number, path in siblings.items() if number < int(match[2]))]
+
+
+class LoadFailure:
+    """The error of a checkpoint that could not be loaded, kept until it is known whether a peer can help."""
+
+    def __init__(self) -> None:
+        self._first: tuple[Path, Exception] | None = None
+
+    def record(self, folder: Path, error: Exception) -> None:
+        """Log that a checkpoint is skipped, and keep the first error."""
+        logger.warning("skipping the checkpoint %s: %s: %s", folder, type(error).__name__, error)
+        self._first = self._first or (folder, error)
+
+    def clear(self) -> None:
+        """Forget the error, because an older checkpoint was loaded."""
+        self._first = None
+
+    def check(self, step: int) -> None:
+        """Raise the kept error if the job has been joined at step 0, which means that no peer had a state.
+
+        Raises:
+            FtkitError: training would silently start over, perhaps from a partly loaded checkpoint.
+        """
+        first, self._first = self._first, None
+        if first is not None and step == 0:
+            folder, error = first
+            raise FtkitError(
+                f"the checkpoint {folder} cannot be loaded ({type(error).__name__}: {error}), and neither "
+                "an older checkpoint nor another replica has a state to continue from. Repair the "
+                "checkpoint, or remove it to train from the first step"
+            ) from error

@@ -1,0 +1,91 @@
+"""Translate Accelerate's distribution options into ftkit's, and refuse the ones that cannot work."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+import torch
+from accelerate.utils import DistributedDataParallelKwargs, DistributedType, InitProcessGroupKwargs
+
+from ftkit.errors import ConfigError
+
+WHOLE_MODEL = (
+    "each replica is one process that holds the whole model. To shard a model, use ftkit.fully_shard in "
+    "your own training loop"
+)
+
+ONE_WRITER = "one replica writes each checkpoint. Use a folder that all replicas share"
+
+_PLUGINS = (
+    "deepspeed_plugin",
+    "deepspeed_plugins",
+    "fsdp_plugin",
+    "torch_tp_plugin",
+    "megatron_lm_plugin",
+    "parallelism_config",
+)
+
+_DEFAULT_TIMEOUTS_S = (600, 1800)
+"""What Accelerate and the Trainer fill in when the script sets no timeout for the process group."""
+
+
+def refuse(option: str, reason: str) -> ConfigError:
+    """Return the error for an option that ftkit does not support."""
+    return ConfigError(f"{option} is not supported with ftkit: {reason}")
+
+
+def check_arguments(arguments: Mapping[str, Any]) -> None:
+    """Check the arguments of `Accelerator` before Accelerate acts on them."""
+    for name in _PLUGINS:
+        if arguments.get(name) is not None:
+            raise refuse(name, WHOLE_MODEL)
+    for kind in arguments.get("rng_types") or ():
+        if getattr(kind, "value", kind) != "generator":
+            raise refuse(f"rng_types={kind!r}", "only the generator of the sampler is kept equal on replicas")
+    if getattr(arguments.get("dataloader_config"), "use_stateful_dataloader", False):
+        raise refuse("use_stateful_dataloader", "save_state stores the position in the data without it")
+    if getattr(arguments.get("project_config"), "save_on_each_node", False):
+        raise refuse("save_on_each_node", ONE_WRITER)
+    for handler in arguments.get("kwargs_handlers") or ():
+        if isinstance(handler, InitProcessGroupKwargs) and handler.init_method is not None:
+            raise refuse("InitProcessGroupKwargs.init_method", "replicas find each other through etcd")
+
+
+def check_accelerator(accelerator: Any) -> None:
+    """Check what Accelerate has made of its arguments and of the environment."""
+    if accelerator.distributed_type != DistributedType.NO:
+        raise ConfigError(
+            "each process is a replica here; start them with `ftkit launch --groups N`, not with torchrun "
+            "or accelerate launch"
+        )
+    handler = accelerator.ddp_handler
+    if handler is not None and handler.comm_hook.value not in ("no", "fp16", "bf16"):
+        raise refuse(f"comm_hook={handler.comm_hook.value}", "only the FP16 and BF16 hooks are available")
+    if handler is not None and handler.comm_wrapper.value != "no":
+        raise refuse("comm_wrapper", "give the FP16 or BF16 hook as comm_hook")
+    if handler is not None and handler.comm_state_option:
+        raise refuse("comm_state_option", "it configures PowerSGD, which is not available")
+
+
+def check_backend(option: str, backend: str | None, device: torch.device) -> None:
+    """Refuse a process group backend other than the one that ftkit uses for this device."""
+    used = "nccl" if device.type == "cuda" else "gloo"
+    if backend not in (None, used):
+        raise refuse(f"{option}={backend!r}", f"gradients on {device.type} are sent with {used}")
+
+
+def with_timeout(settings: Mapping[str, Any], timeout: timedelta | None) -> dict[str, Any]:
+    """Return the manager's settings, with a timeout that the script has set for the process group."""
+    if timeout is None or timeout.total_seconds() in _DEFAULT_TIMEOUTS_S:
+        return dict(settings)
+    return {"timeout": timeout.total_seconds(), **settings}
+
+
+def ddp_options(accelerator: Any) -> dict[str, Any]:
+    """Return the arguments of `ftkit.replicate` for the accelerator's `DistributedDataParallelKwargs`."""
+    handler = accelerator.ddp_handler or DistributedDataParallelKwargs()
+    options = {name: value for name, value in handler.to_kwargs().items() if not name.startswith("comm_")}
+    dtype = {"fp16": torch.float16, "bf16": torch.bfloat16}.get(handler.comm_hook.value)
+    return options if dtype is None else {**options, "reduce_dtype": dtype}

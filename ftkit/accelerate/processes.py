@@ -1,0 +1,162 @@
+"""Present the replicas of the current quorum to Accelerate as its processes.
+
+Accelerate believes that it runs in a single process, so its collectives return their input. `Processes`
+provides them over the replicas, and keeps `process_index` and `num_processes` up to date. Code that was
+written for DDP, such as the Trainer's token count or TRL's reward normalization, then runs unchanged.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from accelerate.state import PartialState
+from accelerate.utils import recursively_apply
+
+from ftkit.errors import ConfigError, FtkitError
+from ftkit.frameworks import numbers
+from ftkit.frameworks.prepared import place_of
+from ftkit.manager import Manager, engine_of
+
+
+class Processes:
+    """Accelerate's process numbers and collectives, over the replicas.
+
+    Args:
+        manager: the manager of this replica.
+        state: the `state` of the Accelerator.
+        distributed: whether the replicas are presented from the start; see `distribute`.
+    """
+
+    def __init__(self, manager: Manager, state: Any, *, distributed: bool) -> None:
+        self._manager, self._engine = manager, engine_of(manager)
+        self._states = (PartialState(), state)
+        self.is_distributed = distributed
+        self._engine.on_quorum(self.refresh)
+        self.refresh()
+
+    def distribute(self, distributed: bool) -> None:
+        """Present the replicas as processes, or let this replica act as the only process."""
+        self.is_distributed = distributed
+        self.refresh()
+
+    @contextmanager
+    def single(self) -> Iterator[None]:
+        """Let this replica act as the only process within the context."""
+        before = self.is_distributed
+        self.distribute(False)
+        try:
+            yield
+        finally:
+            self.distribute(before)
+
+    def refresh(self, rank: int | None = None) -> None:
+        """Give Accelerate this replica's rank, or `rank` instead, and the number of replicas."""
+        own, size = place_of(self._manager) if self.is_distributed else (0, 1)
+        for state in self._states:
+            state.process_index = state.local_process_index = own if rank is None else rank
+            state.num_processes = size
+
+    # -- collectives, with Accelerate's signatures ---------------------------------------------------------
+
+    def gather(self, tensor: Any) -> Any:
+        """Concatenate the tensors of all replicas along the first dimension."""
+        if not self.is_distributed:
+            return tensor
+        return recursively_apply(
+            lambda own: torch.cat(self._tensors(own if own.dim() else own[None])),
+            tensor,
+            error_on_other_type=True,
+        )
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        """Reduce tensors over the replicas. As in Accelerate, `scale` applies to XLA only."""
+
+        def reduce_one(own: torch.Tensor) -> torch.Tensor:
+            stacked = torch.stack(self._tensors(own))
+            if reduction == "max":
+                return stacked.amax(0)
+            total = stacked.sum(0, dtype=own.dtype)
+            return total / len(stacked) if reduction == "mean" else total
+
+        if reduction == "none":
+            return tensor
+        return recursively_apply(reduce_one, tensor, error_on_other_type=True)
+
+    def pad_across_processes(
+        self, tensor: Any, dim: int = 0, pad_index: float = 0, pad_first: bool = False
+    ) -> Any:
+        """Pad tensors along `dim` to the largest size that any replica has."""
+
+        def pad_one(own: torch.Tensor) -> torch.Tensor:
+            if own.is_nested or not -own.dim() <= dim < own.dim():
+                return own
+            shape = list(own.shape)
+            shape[dim] = max(map(int, self._tensors(torch.tensor(shape[dim])))) - shape[dim]
+            padding = own.new_full(shape, pad_index)
+            return torch.cat([padding, own] if pad_first else [own, padding], dim) if shape[dim] else own
+
+        return recursively_apply(pad_one, tensor, error_on_other_type=True)
+
+    def gather_object(self, objects: Any) -> Any:
+        """Concatenate the lists of all replicas. They are sent as JSON, since ftkit never unpickles.
+
+        Raises:
+            ConfigError: a list holds something that JSON cannot represent.
+        """
+        if not self.is_distributed:
+            return objects
+        try:
+            payload = json.dumps(list(objects)).encode()
+        except TypeError as error:
+            raise ConfigError(
+                f"gather_object sends JSON between replicas, and does not pickle: {error}. Gather tensors, "
+                "or lists and dicts of numbers and strings"
+            ) from error
+        return [item for part in self.exchange(payload) for item in json.loads(part)]
+
+    def wait_for_everyone(self) -> None:
+        """Wait until all replicas are here. Before the job is joined, there is no replica to wait for."""
+        if self._manager.quorum_id:
+            self.exchange(b"")
+
+    def _tensors(self, own: torch.Tensor) -> list[torch.Tensor]:
+        if not self.is_distributed:
+            return [own]
+        return [numbers.decode(part, own.device) for part in self.exchange(numbers.encode(own))]
+
+    def exchange(self, payload: bytes) -> list[bytes]:
+        """Return the payloads of all replicas, one for each of the `num_processes`."""
+        manager, engine = self._manager, self._engine
+        if not self.is_distributed or engine.closed:
+            return [payload]
+        if engine.step.started:
+            return self._exchange_in_step(payload)
+        if engine.is_left_out():  # an excluded replica has no peers until its next step
+            return [payload]
+        parts = numbers.exchange(manager, payload)
+        self.refresh()  # replicas may have been lost
+        return parts
+
+    def _exchange_in_step(self, payload: bytes) -> list[bytes]:
+        """Exchange payloads that the loss may depend on, so that losing a replica repeats the step."""
+        manager, engine = self._manager, self._engine
+        size = len(engine.step_members())
+        if size == 1:
+            return [payload]
+        lengths = engine.gather(len(payload))
+        if len(lengths) == size:
+            rank = manager.participating_rank()
+            # All other replicas send zeros in place of a payload, so the sum is that payload.
+            parts = [payload if at == rank else bytes(length) for at, length in enumerate(lengths)]
+            data = torch.frombuffer(bytearray(b"".join(parts) + b"\0"), dtype=torch.uint8)
+            if not engine.connections.data.takes_host_tensors:
+                data = data.to(engine.state.gpu())
+            if manager.allreduce(data, average=False).wait():
+                return [part.numpy().tobytes() for part in torch.split(data.cpu()[:-1], lengths)]
+        if not manager.errored():
+            manager.report_error(FtkitError("a replica was lost before its values were gathered"))
+        return [payload] * size  # the step will be repeated; the caller only needs the right shapes

@@ -1,0 +1,34 @@
+"""Refuse the `TrainingArguments` that cannot work over replicas; docs/options.md lists them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ftkit.accelerate.options import ONE_WRITER, WHOLE_MODEL, check_backend, refuse
+
+_REFUSED = {
+    "fsdp": WHOLE_MODEL,
+    "deepspeed": WHOLE_MODEL,
+    "parallelism_config": WHOLE_MODEL,
+    "auto_find_batch_size": "all replicas need the same batch size. Find it without FtkitCallback and set it",
+    "save_on_each_node": ONE_WRITER,
+    "enable_jit_checkpoint": "on SIGTERM a replica leaves the job, and its peers keep the state",
+}
+
+
+def check_training_arguments(args: Any) -> None:
+    """Raise a `ConfigError` that names the first unsupported argument."""
+    for name, reason in _REFUSED.items():
+        if getattr(args, name, None):
+            raise refuse(name, reason)
+    if getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
+        raise refuse(
+            "train_sampling_strategy='batch_rebalance'",
+            "it plans the batches for a fixed set of ranks. Use 'group_by_length'",
+        )
+    optimizer = str(getattr(args.optim, "value", args.optim))
+    if optimizer.endswith(("layerwise", "lomo")):
+        raise refuse(f"optim={optimizer!r}", "it updates weights during the backward pass, before the vote")
+    if getattr(args, "use_vllm", False) and getattr(args, "vllm_mode", None) == "server":
+        raise refuse("vllm_mode='server'", "the server is tied to one main process, which may be lost")
+    check_backend("ddp_backend", args.ddp_backend, args.device)

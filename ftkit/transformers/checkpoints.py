@@ -1,0 +1,113 @@
+"""Write the Trainer's checkpoints so that a crash during a save loses nothing, and find those to resume."""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from transformers.trainer import TRAINER_STATE_NAME
+
+from ftkit.accelerate.checkpoints import numbered, with_older
+
+logger = logging.getLogger(__name__)
+
+_POSITION = "ftkit.json"
+"""The file in a checkpoint that holds the manager's step and the position in the data."""
+
+_UNFINISHED = "unfinished"
+"""The file that marks a checkpoint while it is being written."""
+
+_PREFIX = "checkpoint-"
+
+
+def folder_of(args: Any, step: int) -> Path:
+    """Return the folder in which the Trainer puts the checkpoint of a step."""
+    return Path(args.output_dir, f"{_PREFIX}{step}")
+
+
+def is_finished(folder: Path) -> bool:
+    """Return whether a checkpoint was written to the end."""
+    return (folder / TRAINER_STATE_NAME).exists() and not (folder / _UNFINISHED).exists()
+
+
+def _backup_of(folder: Path) -> Path:
+    """Return where a finished checkpoint is kept while the same step is saved again."""
+    return folder.with_name(f".previous-{folder.name}")
+
+
+def write(trainer: Any, save: Callable[[], None], position: dict[str, Any]) -> None:
+    """Write the checkpoint of the current step with `save`, and only then delete older checkpoints."""
+    args = trainer.args
+    folder = folder_of(args, trainer.state.global_step)
+    backup = _backup_of(folder)
+    if is_finished(folder):
+        shutil.rmtree(backup, ignore_errors=True)
+        folder.rename(backup)
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / _UNFINISHED).touch()
+    (folder / _POSITION).write_text(json.dumps(position), encoding="utf-8")
+    limit, args.save_total_limit = args.save_total_limit, None
+    try:
+        save()
+    finally:
+        args.save_total_limit = limit
+    for path in list(backup.iterdir()) if backup.is_dir() else ():
+        if not (folder / path.name).exists():  # a callback has added it after the earlier save
+            (shutil.copytree if path.is_dir() else shutil.copy)(path, folder / path.name)
+    (folder / _UNFINISHED).unlink(missing_ok=True)
+    shutil.rmtree(backup, ignore_errors=True)
+    if limit is not None and limit > 0:
+        _rotate(folder, limit, trainer.state.best_model_checkpoint)
+
+
+def _rotate(newest: Path, limit: int, best: str | None) -> None:
+    """Keep `limit` finished checkpoints, which always include the newest one and the best one."""
+    kept = {newest} if best is None else {newest, Path(best)}
+    folders = numbered(newest.parent, _PREFIX).values()
+    # The Trainer also goes by age, so that the checkpoints of an earlier, longer run are deleted first.
+    for folder in sorted(folders, key=lambda path: int(path.stat().st_mtime), reverse=True):
+        if is_finished(folder) and len(kept) < limit:
+            kept.add(folder)
+        if folder not in kept:
+            (folder / TRAINER_STATE_NAME).unlink(missing_ok=True)  # a half-deleted one is not resumed
+            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(_backup_of(folder), ignore_errors=True)
+
+
+def candidates(given: Any, output_dir: str) -> list[Path]:
+    """Return the finished checkpoints to try for `resume_from_checkpoint=given`, with the newest first.
+
+    With True the list may be empty, because a restarted job runs the same script as at its first start.
+
+    Raises:
+        ValueError: the given folder does not exist.
+    """
+    if not given:
+        return []
+    if given is True:
+        parent = Path(output_dir)
+        steps = {*numbered(parent, _PREFIX), *numbered(parent, _backup_of(Path(_PREFIX)).name)}
+        folders = [parent / f"{_PREFIX}{step}" for step in sorted(steps, reverse=True)]
+    elif Path(given).is_dir() or _backup_of(Path(given)).is_dir():
+        folders = with_older(Path(given))
+    else:
+        raise ValueError(f"resume_from_checkpoint: the folder {given} does not exist")
+    found = []
+    for folder in folders:
+        usable = [path for path in (folder, _backup_of(folder)) if is_finished(path)]
+        if not usable:
+            logger.warning("skipping the checkpoint %s, which was not written to the end", folder)
+        found += usable[:1]
+    if not found:
+        logger.warning("there is no checkpoint to resume: training starts at step 0, or joins its peers")
+    return found
+
+
+def read_position(folder: Path) -> dict[str, Any] | None:
+    """Return the position that `write` has stored, or None for a checkpoint written without ftkit."""
+    path = folder / _POSITION
+    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else None

@@ -1,0 +1,48 @@
+"""Route the collectives that a trainer calls to the replicas, for the duration of `train()`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+from accelerate import utils
+
+from ftkit.accelerate.processes import Processes
+
+_METHODS = ("gather", "reduce", "pad_across_processes", "wait_for_everyone")
+
+
+@contextmanager
+def routed(trainer: Any, processes: Processes) -> Iterator[None]:
+    """Replace the methods of the trainer's accelerator, and the functions that its modules have imported.
+
+    TRL imports `gather` and `gather_object` from `accelerate.utils` and mixes them with the methods.
+    """
+    functions = {
+        "gather": processes.gather,
+        "gather_object": partial(_gather_logs, processes),
+        "pad_across_processes": processes.pad_across_processes,
+        "reduce": lambda tensor, reduction="mean", scale=1.0: processes.reduce(tensor, reduction),
+    }
+    with ExitStack() as undo:
+        for name in _METHODS:
+            setattr(trainer.accelerator, name, getattr(processes, name))
+            undo.callback(delattr, trainer.accelerator, name)
+        for module in {sys.modules.get(kind.__module__) for kind in type(trainer).__mro__}:
+            for name, function in functions.items():
+                if getattr(module, name, None) is getattr(utils, name):
+                    setattr(module, name, function)
+                    undo.callback(setattr, module, name, getattr(utils, name))
+        undo.callback(processes.distribute, False)
+        yield
+
+
+def _gather_logs(processes: Processes, objects: Any) -> Any:
+    """Gather a list in which objects without a JSON form, such as logged images, become None."""
+    if not processes.is_distributed:
+        return objects
+    return processes.gather_object(json.loads(json.dumps(list(objects), default=lambda _: None)))

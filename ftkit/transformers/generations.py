@@ -1,0 +1,200 @@
+"""Assign prompts to replicas for TRL's trainers that generate completions (GRPO, RLOO, distillation).
+
+Such a trainer reads each batch of prompts several times in a row. It generates completions from the first
+copy, and trains on a slice of them for each copy. Under DDP, the ranks take consecutive batches of prompts
+and each rank repeats its own, which is what `PromptBatches` does for the replicas of the quorum.
+"""
+
+from __future__ import annotations
+
+import base64
+import copy
+import json
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+import torch
+from transformers import set_seed
+
+from ftkit.accelerate.processes import Processes
+from ftkit.errors import ConfigError
+from ftkit.frameworks import numbers
+from ftkit.manager import Manager, engine_of
+
+_NOTHING = b"null"
+"""Sent in place of completions that cannot be encoded."""
+
+
+def generates(trainer: Any) -> bool:
+    """Return whether a trainer buffers generated completions between training steps."""
+    return hasattr(trainer, "_buffered_inputs") and hasattr(trainer, "_step")
+
+
+class PromptBatches:
+    """This replica's batches of prompts. The position moves when a step is committed, and is healed.
+
+    Args:
+        manager: the manager of this replica.
+        trainer: a trainer for which `generates` is true.
+        loader: the trainer's loader for a single process.
+        processes: exchanges completions with the other replicas.
+    """
+
+    def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
+        self._manager, self._engine = manager, engine_of(manager)
+        self._trainer, self._loader, self._processes = trainer, loader, processes
+        args = trainer.args
+        per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
+        self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
+        self._committed = {"epoch": 0, "first": 0, "count": 0}
+        """The data epoch, the index of rank 0's prompts in that epoch, and the micro-batches so far."""
+        self._position = dict(self._committed)
+        self._reader: Iterator[Any] = iter(())
+        self._reader_epoch, self._num_read = -1, 0
+        self._read: dict[tuple[int, int], Any] = {}
+        """The batches, by epoch and index, that a repeated step may need again."""
+        self._is_seeded = False
+        self._completions: list[bytes] = []
+        """The encoded completions of each rank, if the next step trains on them too."""
+        self._new_completions: list[bytes] | None = None
+        """The completions that the running step has generated and shared."""
+        self._must_restore = self._has_generated = False
+        manager.register_state_dict_fn("data", self._load_live_state, self._live_state)
+        manager.on_vote(self._share_completions)
+        manager.on_commit(self._commit)
+        manager.on_abort(self._rewind)
+        self._engine.on_quorum(self._begin_quorum)
+
+    def __len__(self) -> int:
+        """Return the micro-batches of an epoch with the planned number of replicas."""
+        replicas = self._manager.planned_replicas()
+        return len(self._loader) // self._repeats // replicas * self._repeats
+
+    def __iter__(self) -> PromptBatches:
+        """Continue at the position of the job."""
+        return self
+
+    def __next__(self) -> Any:
+        """Begin the step if necessary, and return this replica's prompts for the next micro-batch.
+
+        Raises:
+            ConfigError: the dataset has too few prompts for the replicas.
+        """
+        self._manager.start_step()
+        members, position = self._engine.step_members(), self._position
+        if position == self._committed:
+            self._trainer._step = position["count"]
+        if self._must_restore:
+            self._restore_completions()
+        self._has_generated |= position["count"] % self._repeats == 0
+        # TRL drops the last prompts of an epoch if they are not enough for all ranks.
+        if self._batch(position["epoch"], position["first"] + len(members) - 1) is None:
+            position.update(epoch=position["epoch"] + 1, first=0)
+            if self._batch(position["epoch"], len(members) - 1) is None:
+                raise ConfigError(f"train_dataset has too few prompts for {len(members)} replicas")
+        batch = self._batch(position["epoch"], position["first"] + members.index(self._manager.replica_id))
+        position["count"] += 1
+        if position["count"] % self._repeats == 0:
+            position["first"] += len(members)
+        return copy.deepcopy(batch)  # the trainer adds fields to the rows
+
+    def _batch(self, epoch: int, index: int) -> Any:
+        """Return a batch of prompts, or None if the epoch has fewer."""
+        while self._reader_epoch < epoch:
+            self._reader_epoch, self._num_read = self._reader_epoch + 1, 0
+            if hasattr(self._loader, "set_epoch"):
+                self._loader.set_epoch(self._reader_epoch)
+            self._reader = islice(self._loader, 0, None, self._repeats)
+            if self._reader_epoch < epoch:
+                next(self._reader, None)  # the sampler draws one permutation from its generator per epoch
+        while self._reader_epoch == epoch and self._num_read <= index:
+            batch = next(self._reader, None)
+            if batch is None:
+                break
+            if self._is_needed(epoch, self._num_read):
+                self._read[epoch, self._num_read] = batch
+            self._num_read += 1
+        return self._read.get((epoch, index))
+
+    def _is_needed(self, epoch: int, index: int) -> bool:
+        return (epoch, index) >= (self._committed["epoch"], self._committed["first"])
+
+    def _begin_quorum(self) -> None:
+        """Prepare for a step in which the ranks may have changed."""
+        self._must_restore = True
+        members = self._engine.step_members()
+        rank = members.index(self._manager.replica_id)
+        if rank and not self._is_seeded:
+            # TRL adds the rank to the seed, but it was 0 on all replicas when the trainer was created.
+            set_seed((self._trainer.args.seed + rank + len(members) * self._committed["count"]) % 2**32)
+        self._is_seeded = True
+
+    def _share_completions(self) -> None:
+        """Copy new completions to all replicas if later steps need them, so that they outlive a replica."""
+        if self._has_generated and self._position["count"] % self._repeats:
+            self._new_completions = self._processes.exchange(_encode(self._trainer._buffered_inputs))
+
+    def _restore_completions(self) -> None:
+        """Continue with this rank's completions, or generate again if the number of ranks has changed."""
+        members = self._engine.step_members()
+        usable = len(self._completions) == len(members) and _NOTHING not in self._completions
+        own = self._completions[members.index(self._manager.replica_id)] if usable else None
+        self._trainer._buffered_inputs = own and _decode(own, self._trainer.args.device)
+        self._must_restore, self._has_generated = False, not usable
+
+    def _commit(self) -> None:
+        if self._has_generated or self._position["count"] % self._repeats == 0:
+            self._completions = self._new_completions or []
+        self._new_completions, self._has_generated = None, False
+        self._committed = dict(self._position)
+        self._read = {key: batch for key, batch in self._read.items() if self._is_needed(*key)}
+
+    def _rewind(self) -> None:
+        self._position = dict(self._committed)
+        self._new_completions, self._must_restore = None, True
+
+    def _live_state(self) -> dict[str, Any]:
+        completions = [torch.frombuffer(bytearray(each), dtype=torch.uint8) for each in self._completions]
+        return {"position": self.state_dict(), "completions": completions}
+
+    def _load_live_state(self, state: Any) -> None:
+        self.load_state_dict(state["position"])
+        self._completions = [each.numpy().tobytes() for each in state["completions"]]
+
+    def state_dict(self) -> dict[str, int]:
+        """Return the committed position."""
+        return dict(self._committed)
+
+    def load_state_dict(self, state: Any) -> None:
+        """Continue at a position."""
+        if "count" not in state:  # older checkpoints hold the number of batches read in the epoch
+            count = self._trainer.state.global_step * self._trainer.args.gradient_accumulation_steps
+            state = {"epoch": 0, "first": state.get("read", 0) // self._repeats, "count": count}
+        self._committed = {name: int(state[name]) for name in self._committed}
+        self._rewind()
+
+
+def _encode(buffered: Any) -> bytes:
+    """Serialize a trainer's buffered inputs as JSON."""
+
+    def encode_tensor(value: object) -> dict[str, str]:
+        if not isinstance(value, torch.Tensor):
+            raise TypeError(type(value).__name__)
+        return {"__tensor__": base64.b64encode(numbers.encode(value)).decode()}
+
+    try:
+        return json.dumps(buffered, default=encode_tensor).encode()
+    except TypeError:
+        return _NOTHING
+
+
+def _decode(payload: bytes, device: torch.device) -> Any:
+    """Return the buffered inputs that `_encode` has serialized."""
+
+    def decode_tensor(found: dict[str, Any]) -> Any:
+        return (
+            numbers.decode(base64.b64decode(found["__tensor__"]), device) if "__tensor__" in found else found
+        )
+
+    return json.loads(payload, object_hook=decode_tensor)

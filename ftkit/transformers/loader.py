@@ -1,0 +1,110 @@
+"""Provide the loader that the Trainer iterates over, whose epochs all have the same number of steps.
+
+The Trainer fixes its schedule before training, but the number of steps in a pass over the data depends on
+how many replicas take part. An epoch of the Trainer therefore has as many steps as the planned number of
+replicas need, and the data continues across its end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import transformers
+from accelerate.utils import send_to_device
+from packaging.version import Version
+
+from ftkit.accelerate.processes import Processes
+from ftkit.frameworks.batches import deal
+from ftkit.frameworks.proxy import LoaderProxy
+from ftkit.manager import Manager
+from ftkit.transformers.generations import PromptBatches, generates
+
+_STEPS_AT_END_OF_DATA = Version(transformers.__version__) >= Version("5.27.1")
+"""Whether the Trainer steps wherever its data ends an epoch, and not only where it expects the end."""
+
+
+class EpochLoader(LoaderProxy):
+    """The Trainer's view of this replica's batches. Other attributes are those of the real loader."""
+
+    def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
+        self._manager, self._trainer, self._processes = manager, trainer, processes
+        self._loader = loader
+        self.batches: Any
+        if generates(trainer):
+            self.batches = PromptBatches(manager, trainer, loader, processes)
+        else:
+            config = trainer.accelerator.dataloader_config
+            self.batches = deal(manager, loader, self._follow, name="data", splits=config)
+        try:
+            self._num_batches: int | None = len(self.batches)  # the same on all replicas
+        except TypeError:
+            self._num_batches = None
+        self._num_drawn = 0
+        """How many batches the running step has drawn."""
+        self._is_at_end = False
+        """Whether the last batch was the last one of a pass over the data."""
+
+    @property
+    def total_batch_size(self) -> int:
+        """The samples in one batch of all planned replicas together."""
+        replicas = 1 if self._trainer.accelerator.split_batches else self._manager.planned_replicas()
+        return int(self._trainer._train_batch_size * replicas)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Ignore the epoch of this replica's loop: the sampler and the dataset get the job's data epoch."""
+
+    def _follow(self, remaining: int | None) -> None:
+        self._is_at_end = remaining == 0
+
+    def __len__(self) -> int:
+        """Return the batches of an epoch, as if its last step had as many as the other steps.
+
+        The Trainer would shorten the last step of this replica's loop, which a joiner began in mid-epoch.
+        """
+        if self._num_batches is None:
+            raise TypeError("the dataset has no length")
+        per_step: int = self._trainer.args.gradient_accumulation_steps
+        return self.steps_per_epoch * per_step if _STEPS_AT_END_OF_DATA else self._num_batches
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The number of optimizer steps in an epoch, as the Trainer computes it from the length."""
+        per_step: int = self._trainer.args.gradient_accumulation_steps
+        most: int = self._trainer.state.max_steps
+        return max(1, most if self._num_batches is None else -(-self._num_batches // per_step))
+
+    @property
+    def epoch_of_last_step(self) -> int:
+        """The epoch to which the last committed step belongs."""
+        step: int = self._trainer.state.global_step
+        return (step - 1) // self.steps_per_epoch
+
+    @property
+    def stream_has_ended(self) -> bool:
+        """Whether a dataset without a length has yielded its last batch, which ends the Trainer's epoch."""
+        return self._num_batches is None and self._is_at_end
+
+    def begin_step(self) -> None:
+        """Start counting the batches of a new or repeated step."""
+        self._num_drawn = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        """Continue at the position of the job."""
+        return self
+
+    def __next__(self) -> Any:
+        """Return a batch. The last step of an epoch may have fewer batches than the other steps."""
+        per_step = self._trainer.args.gradient_accumulation_steps
+        if self._num_batches and (self._trainer.state.global_step + 1) % self.steps_per_epoch == 0:
+            per_step = self._num_batches % per_step or per_step
+        if self._num_drawn >= per_step or (self._num_drawn and self.stream_has_ended):
+            raise StopIteration
+        with self._processes.single():  # Accelerate's loader must not split the data a second time
+            try:
+                batch = next(self.batches)
+            except StopIteration:
+                batch = next(iter(self.batches))
+        self._num_drawn += 1
+        accelerator = self._trainer.accelerator
+        return send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)

@@ -1,0 +1,281 @@
+"""Make one call of `Trainer.train()` follow ftkit's steps.
+
+The vote is cast right after the last backward pass of a step. A step that is not committed is repeated
+there, so the Trainer clips, updates and counts only gradients that all replicas have committed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
+
+from ftkit.accelerate.checkpoints import LoadFailure
+from ftkit.accelerate.options import ddp_options
+from ftkit.accelerate.processes import Processes
+from ftkit.algorithms.hsdp import replicate
+from ftkit.algorithms.optimizer import Optimizer
+from ftkit.algorithms.replica import Replica
+from ftkit.errors import ConfigError, FtkitError
+from ftkit.manager import Manager, engine_of
+from ftkit.transformers import checkpoints
+from ftkit.transformers.collectives import routed
+from ftkit.transformers.loader import EpochLoader
+from ftkit.transformers.state import TrainerParts
+
+logger = logging.getLogger(__name__)
+
+Method = Callable[..., Any]
+
+_SAVE_ATTEMPTS = 3
+"""How many writers may be lost during the save of one checkpoint before it is skipped."""
+
+
+class Run:
+    """One call of `Trainer.train()` on this replica."""
+
+    _loader: EpochLoader
+    _replica: Replica
+    _parts: TrainerParts
+
+    def __init__(self, manager: Manager, trainer: Any) -> None:
+        self._manager, self._engine, self._trainer = manager, engine_of(manager), trainer
+        # Before its first step, a replica cannot know whether its peers are setting up or already training.
+        self._processes = Processes(manager, trainer.accelerator.state, distributed=False)
+        self._failure = LoadFailure()
+        self._position: dict[str, Any] | None = None
+        """The position of the job in the checkpoint that is being resumed."""
+        self._resumes_data = not trainer.args.ignore_data_skip
+        self._has_loader = self._has_begun = self._has_warned = False
+        self._epoch: int | None = None
+        """The epoch of the Trainer's loop, or None before the first step of that loop."""
+        self._repeated_inputs: Any = None
+        """The last batch of a repeated step, until its tokens are counted."""
+
+    # -- before training ---------------------------------------------------------------------------------
+
+    def train(self, train: Callable[[str | None], Any], resume: Any) -> Any:
+        """Train from the newest checkpoint that can be loaded, or without one."""
+        args = self._trainer.args
+        args.ignore_data_skip = True  # the loader continues by itself
+        try:
+            with routed(self._trainer, self._processes):
+                for folder in checkpoints.candidates(resume, args.output_dir):
+                    try:
+                        self._position = checkpoints.read_position(folder)
+                        return train(str(folder))
+                    except Exception as error:  # the loaders of the various files raise errors of any type
+                        if self._has_begun or isinstance(error, FtkitError):
+                            raise
+                        self._failure.record(folder, error)
+                self._position = None
+                return train(None)
+        finally:
+            args.ignore_data_skip = not self._resumes_data
+
+    def get_train_dataloader(self, method: Method) -> Any:
+        """Give the Trainer this replica's batches. A callback that asks later gets the whole dataset."""
+        if self._has_begun:
+            return self.as_single_process(method)
+        if not self._has_loader:
+            self._loader = EpochLoader(self._manager, self._trainer, method(), self._processes)
+            self._has_loader = True
+        return self._loader
+
+    def load_rng_state(self, method: Method, checkpoint: str | None) -> None:
+        """Restore the random number generators. Training can continue without them."""
+        try:
+            self.as_single_process(method, checkpoint)
+        except Exception as error:  # torch.load raises errors of any type
+            logger.warning("cannot restore the random state from %s: %s", checkpoint, error)
+
+    def begin_training(self) -> None:
+        """Average the model's gradients, and register the state that joiners receive."""
+        manager, trainer = self._manager, self._trainer
+        self._has_begun = True
+        optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
+        self._replica = replicate(manager, trainer.model, **ddp_options(trainer.accelerator))
+        self._parts = TrainerParts(trainer, optimizer)
+        manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
+        if trainer.state.global_step:
+            self._failure.clear()
+            # A checkpoint that was written without ftkit has no position, but must not count as step 0.
+            position = self._position or {"manager": {"step": trainer.state.global_step}, "data": None}
+            manager.load_state_dict(position["manager"])
+            if position["data"] and self._resumes_data:
+                self._loader.batches.load_state_dict(position["data"])
+        # Each replica counts as the writer until its first step. So each one creates a progress bar and
+        # loggers, which it needs if it becomes the writer later.
+
+    # -- a step ------------------------------------------------------------------------------------------
+
+    def get_batch_samples(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Begin the step and draw its batches. The Trainer sums their tokens over the replicas."""
+        self._failure.check(self._manager.start_step())
+        self._processes.distribute(True)
+        self._loader.begin_step()
+        self._parts.remember()
+        return method(*args, **kwargs)
+
+    def training_step(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Run a forward and a backward pass. After the last one of a step, vote until it is committed."""
+        if not self._trainer.accelerator.sync_gradients:
+            with self._replica.no_sync():
+                return method(*args, **kwargs)
+        loss = method(*args, **kwargs)
+        while not self._manager.should_commit():
+            loss = self._repeat_step(method)
+        return loss
+
+    def _repeat_step(self, training_step: Method) -> Any:
+        """Compute the step again in the new quorum, and return its loss.
+
+        This makes the same calls as the Trainer's loop on a replica that has just joined, so that callbacks
+        and collectives match on all replicas.
+        """
+        trainer, args = self._trainer, self._trainer.args
+        self._parts.roll_back()
+        trainer.model.zero_grad()
+        self._repeated_inputs = None
+        most = args.gradient_accumulation_steps
+        samples, num_tokens = trainer.get_batch_samples(self._loader, most, args.device)
+        trainer.current_gradient_accumulation_steps = len(samples)
+        handler, loss = trainer.callback_handler, 0.0
+        for index, inputs in enumerate(samples):
+            trainer.accelerator.sync_gradients = is_last = index == len(samples) - 1
+            if index == 0:
+                trainer.control = handler.on_step_begin(args, trainer.state, trainer.control)
+            with nullcontext() if is_last else self._replica.no_sync():
+                loss = loss + training_step(trainer.model_wrapped, inputs, num_tokens)
+            if not is_last:
+                if hasattr(trainer, "_track_num_input_tokens"):
+                    trainer._track_num_input_tokens(inputs)
+                trainer.control = handler.on_substep_end(args, trainer.state, trainer.control)
+        self._repeated_inputs = samples[-1]
+        return loss
+
+    def track_tokens(self, method: Method, inputs: Any) -> None:
+        """Count the tokens of the batch that was trained on, not those of a failed attempt."""
+        repeated, self._repeated_inputs = self._repeated_inputs, None
+        method(inputs if repeated is None else repeated)
+
+    def check_committed(self) -> None:
+        """Refuse an update that the replicas have not voted on."""
+        if not self._engine.step.committing:
+            raise ConfigError(
+                "the Trainer is about to update without a vote: each step must end in trainer.training_step, "
+                "and no other training pass may follow it. Override training_step in a subclass instead of "
+                "assigning it after the Trainer was constructed"
+            )
+
+    def finish_step(self) -> None:
+        """Record that the committed update has been applied."""
+        self._manager.finish_step()
+
+    def end_step(self, control: Any) -> None:
+        """End the epoch where the other replicas do, since a joiner's loop counts from its own start."""
+        loader, state = self._loader, self._trainer.state
+        self._choose_writer()
+        self._warn_of_extra_passes()
+        epochs, steps = divmod(state.global_step, loader.steps_per_epoch)
+        state.epoch = epochs + steps / loader.steps_per_epoch
+        if self._epoch is None or steps == 0:
+            self._epoch = loader.epoch_of_last_step
+        if steps == 0 or self._epoch != loader.epoch_of_last_step or loader.stream_has_ended:
+            control.should_epoch_stop = True
+
+    def _warn_of_extra_passes(self) -> None:
+        args, is_writer = self._trainer.args, self._trainer.state.is_world_process_zero
+        if args.max_steps <= 0 and is_writer and not self._has_warned:
+            replicas, planned = self._manager.num_participants(), self._manager.planned_replicas()
+            self._has_warned = warn_of_passes(args.num_train_epochs, replicas, planned)
+
+    def begin_epoch(self) -> None:
+        """Forget the epoch number, which the next step determines."""
+        self._epoch = None
+
+    def end_epoch(self, control: Any) -> None:
+        """Skip what is due at an epoch's end if this replica was suspended while its peers passed it."""
+        if self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop:
+            control.should_log = control.should_evaluate = control.should_save = False
+
+    # -- between steps -----------------------------------------------------------------------------------
+
+    def as_single_process(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Call a method as if this replica were the only process, for example to evaluate all samples."""
+        with self._processes.single():
+            return method(*args, **kwargs)
+
+    def log(self, method: Method, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Log the mean loss of the replicas."""
+        losses: dict[str, float] = {name: logs[name] for name in ("loss", "train_loss") if name in logs}
+        if losses and self._processes.is_distributed:
+            logs.update(self._average(losses))
+        method(logs, *args, **kwargs)
+
+    def save_checkpoint(self, method: Method, *args: Any, **kwargs: Any) -> None:
+        """Save on one replica while the others wait. If the writer is lost, another replica saves."""
+        trainer, state = self._trainer, self._trainer.state
+        self._average({"ready": 1.0})  # the writer may have been lost since the last step
+        for _ in range(_SAVE_ATTEMPTS):
+            is_writer = state.is_world_process_zero
+            if is_writer:
+                position = {"manager": self._manager.state_dict(), "data": self._loader.batches.state_dict()}
+                checkpoints.write(trainer, lambda: self.as_single_process(method, *args, **kwargs), position)
+            if self._average({"saved": float(is_writer)})["saved"]:
+                break
+
+    def find_best_checkpoint(self) -> None:
+        """Set `best_model_checkpoint` on all replicas, which the Trainer does only on the writer."""
+        state = self._trainer.state
+        best = checkpoints.folder_of(self._trainer.args, state.best_global_step or 0)
+        if checkpoints.is_finished(best):  # the best evaluation may be one after which nothing was saved
+            state.best_model_checkpoint = str(best)
+
+    def end_training(self) -> None:
+        """Agree on the replica that writes the final model."""
+        self._average({"ended": 1.0})
+
+    def _average(self, numbers: dict[str, float]) -> dict[str, float]:
+        """Average numbers between two steps, and choose another writer if the current one was lost."""
+        if not self._engine.is_left_out():  # an excluded replica has no peers until its next step
+            numbers = self._manager.average_metrics(numbers)
+        self._choose_writer()
+        return numbers
+
+    def _choose_writer(self) -> None:
+        state = self._trainer.state
+        is_writer = not self._engine.is_left_out() and self._manager.participating_rank() == 0
+        # Only the writer prints, also when several replicas share a host.
+        state.is_world_process_zero = state.is_local_process_zero = is_writer
+        self._processes.refresh()
+
+
+WRAPPED: dict[str, Method] = {
+    "get_train_dataloader": Run.get_train_dataloader,
+    "get_batch_samples": Run.get_batch_samples,
+    "training_step": Run.training_step,
+    "evaluate": Run.as_single_process,
+    "predict": Run.as_single_process,
+    "log": Run.log,
+    "_track_num_input_tokens": Run.track_tokens,
+    "_load_rng_state": Run.load_rng_state,
+    "_save_checkpoint": Run.save_checkpoint,
+}
+"""The Trainer's methods that a run wraps. Each wrapper gets the original method as its first argument."""
+
+
+def warn_of_passes(epochs: float, replicas: int, planned: int) -> bool:
+    """Warn and return True if more replicas train than planned, so that samples are used more often."""
+    if replicas > planned:
+        logger.warning(
+            "%d replicas are training, but an epoch is sized for %d, so num_train_epochs=%g makes %.3g "
+            "passes over the data. Set expected_replicas=%d, or train for fewer epochs",
+            replicas,
+            planned,
+            epochs,
+            epochs * replicas / planned,
+            replicas,
+        )
+    return replicas > planned

@@ -1,0 +1,234 @@
+"""Collect everything of a Trainer that a joining replica needs, and load it.
+
+Besides the model, the optimizer and the schedule, that is the state that the Trainer and its callbacks keep
+in attributes: other models (reference, teacher, reward, EMA), objects with a `state_dict`, tensors, and
+numbers that have changed since training began.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from accelerate.utils import send_to_device
+from torch import nn
+from transformers.trainer_callback import ExportableState
+
+from ftkit.algorithms.optimizer import Optimizer
+from ftkit.errors import JobMismatch
+from ftkit.manager import Manager
+
+_LOCAL_FIELDS = (
+    "is_local_process_zero",
+    "is_world_process_zero",
+    "stateful_callbacks",
+    "trial_name",
+    "trial_params",
+)
+"""The fields of `TrainerState` that describe one replica."""
+
+_LOCAL_ATTRIBUTES = frozenset(
+    {
+        "_buffered_inputs",
+        "_current_train_step_time",
+        "_entropy_window_stats",
+        "_globalstep_last_logged",
+        "_initial_global_step",
+        "_step",
+        "_total_loss_scalar",
+        "_tr_loss",
+        "current_flos",
+        "current_gradient_accumulation_steps",
+    }
+)
+"""The attributes of the Trainer and of TRL's trainers that describe one replica."""
+
+_ADALORA_SCORES = ("ipt", "exp_avg_ipt", "exp_avg_unc")
+"""The importance scores that AdaLoRA keeps outside the model's state dict."""
+
+
+class TrainerParts:
+    """The replicated state of one training run."""
+
+    def __init__(self, trainer: Any, optimizer: Optimizer) -> None:
+        self._trainer, self._optimizer = trainer, optimizer
+        self._initial = self._numbers()
+        self._before_step = self._initial
+        self._scores_before_step: dict[str, Any] = {}
+        self._tokens_before_step = 0
+        self._loss_before_step: torch.Tensor | None = None
+
+    # -- healing -----------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the live state, without copying tensors."""
+        trainer = self._trainer
+        fields, scaler = dataclasses.asdict(trainer.state), trainer.accelerator.scaler
+        return {
+            "model": trainer.model.state_dict(),
+            "optimizer": self._optimizer.state_dict(),
+            "scheduler": trainer.lr_scheduler.state_dict(),
+            "scaler": {} if scaler is None else scaler.state_dict(),
+            "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
+            "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
+            "objects": {name: found.state_dict() for name, found in self._objects().items()},
+            "tensors": {
+                name: {"value": value, "on_host": all(t.is_cpu for t in _leaves(value))}
+                for name, value in self._attributes()
+                if _holds_only_tensors(value)
+            },
+            "numbers": {name: n for name, n in self._numbers().items() if n != self._initial.get(name)},
+            "adalora": self._scores(),
+        }
+
+    def load_state_dict(self, state: Any) -> None:
+        """Take over the state of a peer.
+
+        Raises:
+            JobMismatch: the peer holds a model or another object that this replica has not created.
+        """
+        trainer = self._trainer
+        trainer.model.load_state_dict(state["model"])
+        self._optimizer.load_state_dict(state["optimizer"])
+        trainer.lr_scheduler.load_state_dict(state["scheduler"])
+        if state["scaler"]:
+            trainer.accelerator.scaler.load_state_dict(state["scaler"])
+        vars(trainer.state).update(state["trainer"])
+        for name, callback in self._exportable():
+            vars(callback).update(state["callbacks"].get(name, {}))
+        for name, saved in state["tensors"].items():
+            self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else self._device))
+        for name, number in state["numbers"].items():
+            self._assign(name, number)
+        objects, owners = self._objects(), self._owners()
+        for name, saved in state["objects"].items():
+            if name in objects:
+                objects[name].load_state_dict(saved)
+            elif name.partition(".")[0] in owners:
+                raise JobMismatch(
+                    f"the other replicas hold {name}, which does not exist on this replica; create it in "
+                    "the constructor or in on_train_begin, so that its state can be loaded"
+                )
+        self._load_scores(send_to_device(state["adalora"], self._device))
+        # The logged loss is the mean over the steps that this process has computed.
+        trainer._globalstep_last_logged = trainer._initial_global_step = trainer.state.global_step
+        trainer._total_loss_scalar = 0.0
+        if hasattr(trainer, "_tr_loss"):
+            trainer._tr_loss.zero_()
+
+    # -- repeating a step --------------------------------------------------------------------------------
+
+    def remember(self) -> None:
+        """Record the counters before a step changes them."""
+        trainer = self._trainer
+        self._before_step, self._scores_before_step = self._numbers(), self._scores()
+        self._tokens_before_step = trainer.state.num_input_tokens_seen
+        self._loss_before_step = trainer._tr_loss.clone() if hasattr(trainer, "_tr_loss") else None
+
+    def roll_back(self) -> None:
+        """Undo what a failed step has done to the counters."""
+        for name, number in self._before_step.items():
+            self._assign(name, number)
+        self._load_scores(self._scores_before_step)
+        self._trainer.state.num_input_tokens_seen = self._tokens_before_step
+        if self._loss_before_step is not None:
+            self._trainer._tr_loss.copy_(self._loss_before_step)
+
+    # -- finding the state -------------------------------------------------------------------------------
+
+    @property
+    def _device(self) -> Any:
+        return self._trainer.args.device
+
+    def _callbacks(self) -> Iterator[tuple[str, Any]]:
+        """Yield each callback with a name that does not depend on the order of different classes."""
+        seen: Counter[str] = Counter()
+        for callback in self._trainer.callback_handler.callbacks:
+            kind = type(callback).__name__
+            yield f"{kind}[{seen[kind]}]", callback
+            seen[kind] += 1
+
+    def _exportable(self) -> list[tuple[str, Any]]:
+        return [(name, found) for name, found in self._callbacks() if isinstance(found, ExportableState)]
+
+    def _owners(self) -> dict[str, Any]:
+        """Return the Trainer and the callbacks, except for the loggers and progress bars of transformers."""
+        return {"trainer": self._trainer} | {
+            name: callback
+            for name, callback in self._callbacks()
+            if not type(callback).__module__.startswith(("transformers.", "ftkit."))
+        }
+
+    def _attributes(self) -> Iterator[tuple[str, Any]]:
+        for prefix, owner in self._owners().items():
+            for name, value in vars(owner).items():
+                if owner is not self._trainer or name not in _LOCAL_ATTRIBUTES:
+                    yield f"{prefix}.{name}", value
+
+    def _assign(self, path: str, value: Any) -> None:
+        prefix, _, name = path.partition(".")
+        owner = self._owners().get(prefix)
+        if owner is None:  # a callback that only some replicas have
+            return
+        own = getattr(owner, name, None)
+        if isinstance(own, torch.Tensor) and isinstance(value, torch.Tensor) and own.shape == value.shape:
+            own.data.copy_(value)  # an optimizer or a loss may refer to this tensor
+        elif own is not value:
+            setattr(owner, name, value)
+
+    def _numbers(self) -> dict[str, float]:
+        return {name: value for name, value in self._attributes() if type(value) in (int, float)}
+
+    def _objects(self) -> dict[str, Any]:
+        """Return the models and other objects with a state dict that are kept alongside the main ones."""
+        trainer = self._trainer
+        main = (trainer.model_wrapped, trainer.optimizer, self._optimizer.optimizer, trainer.lr_scheduler)
+        seen = {id(part) for part in (*main, *trainer.model.modules())}
+        named = [*self._owners().items()]
+        for name, value in self._attributes():
+            named.append((name, value))
+            if isinstance(value, list | tuple | dict) and not name.endswith("_dataset"):
+                items = value.items() if isinstance(value, dict) else enumerate(value)
+                named += [(f"{name}[{key}]", item) for key, item in items if isinstance(item, nn.Module)]
+        found = {}
+        for name, value in named:
+            if id(value) not in seen and _has_state(value):
+                seen.add(id(value))
+                found[name] = value
+        return found
+
+    def _scores(self) -> dict[str, Any]:
+        """Return AdaLoRA's scores and rank pattern. It replaces their tensors, so shallow copies suffice."""
+        allocator = getattr(self._trainer.model, "rankallocator", None)
+        if allocator is None:
+            return {}
+        scores = {name: dict(getattr(allocator, name)) for name in _ADALORA_SCORES}
+        return {**scores, "rank_pattern": allocator.peft_config.rank_pattern}
+
+    def _load_scores(self, scores: Mapping[str, Any]) -> None:
+        if scores:
+            allocator = self._trainer.model.rankallocator
+            vars(allocator).update({name: dict(scores[name]) for name in _ADALORA_SCORES})
+            allocator.peft_config.rank_pattern = scores["rank_pattern"]
+
+
+def _has_state(value: object) -> bool:
+    """Return whether a value has a state dict. Datasets and loaders have one too, but it is not shared."""
+    if isinstance(value, Manager) or (isinstance(value, Iterable) and not isinstance(value, nn.Module)):
+        return False
+    return all(callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict"))
+
+
+def _leaves(value: Any) -> list[Any]:
+    return list(value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value])
+
+
+def _holds_only_tensors(value: Any) -> bool:
+    """Return whether a value is a tensor, or a list or dict of tensors other than the model's parameters."""
+    if isinstance(value, torch.Tensor):
+        return True
+    leaves = _leaves(value)
+    return bool(leaves) and all(type(leaf) is torch.Tensor for leaf in leaves)
