@@ -1,6 +1,7 @@
 """Fine-tune a language model with Hugging Face's Trainer, on Python's own manual.
 
-`# ftkit` marks what replicas need. Without --model it is a tiny one with random weights: no download.
+The lines marked `# ftkit` make the script fault tolerant. Without --model, it trains a tiny model with
+random weights and downloads nothing.
 
 pip install 'ftkit[local,transformers]'
 ftkit launch --groups 2 -- examples/finetuning.py --model distilbert/distilgpt2
@@ -21,7 +22,7 @@ from transformers import (
 from ftkit.transformers import FtkitCallback  # ftkit
 
 parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-parser.add_argument("--model", help="a pretrained one: its name on the hub, or a folder")
+parser.add_argument("--model", help="a pretrained model: its name on the Hub, or a folder")
 args = parser.parse_args()
 
 set_seed(1)
