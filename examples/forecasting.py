@@ -1,4 +1,4 @@
-"""Forecast time series with a public model of pytorch-forecasting. `# ftkit` marks what replicas need.
+"""Forecast time series with a model from pytorch-forecasting. `# ftkit` marks the lines added for ftkit.
 
 pip install 'ftkit[local,forecasting]'; ftkit launch --groups 2 -- examples/forecasting.py
 """

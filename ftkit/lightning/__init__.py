@@ -1,10 +1,10 @@
-"""Lightning's Trainer over replicas that come and go.
+"""Run Lightning's Trainer on replicas that may fail and rejoin.
 
     from ftkit.lightning import FtkitStrategy
 
     trainer = Trainer(strategy=FtkitStrategy(min_replicas=2))
 
-Lightning is imported when a strategy is made; it may be installed as `lightning` or as `pytorch-lightning`.
+Lightning is imported when a strategy is created. It may be installed as `lightning` or `pytorch-lightning`.
 """
 
 from __future__ import annotations
@@ -23,34 +23,34 @@ _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
 
 class FtkitStrategy:
-    """A strategy for Lightning's `Trainer`: one process is one replica, and any of them may be lost.
+    """A fault-tolerant replacement for the Trainer's `DDPStrategy`, in which each process is one replica.
 
-    Each committed step of ftkit is one `global_step`. The samples of the training DataLoader are dealt out
-    once, whoever comes and goes; each replica evaluates on the whole validation set. Logs and checkpoints are
-    written by one replica. docs/lightning.md says more.
+    Each committed step is one `global_step`. The training batches are split across the current replicas, and
+    each replica evaluates on the whole validation set. One replica writes logs and checkpoints. See
+    docs/lightning.md for details.
 
     Args:
-        shard: split the model over the processes of each replica group (HSDP), which `ftkit launch
-            --nproc-per-group N` starts; without it each process is a replica.
-        settings: what `ftkit.Manager` takes: `min_replicas`, `job`, `etcd`, `replica_id` …; and Lightning's
-            own `accelerator`, `checkpoint_io`, `precision_plugin`.
+        shard: shard the model over the processes of each replica group (HSDP). Start these processes with
+            `ftkit launch --nproc-per-group N`.
+        settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job` and `etcd`, and those of
+            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the latter.
     """
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:
-        """Return a strategy of the Lightning that the script uses."""
+        """Return a strategy for the Lightning package that the script uses."""
         return _strategy_of(_lightning(), shard)(**settings)
 
 
 def _lightning() -> Any:
-    """Find Lightning: it comes as two packages, whose classes do not know each other."""
+    """Return the Lightning package in use; its two packages have separate, incompatible classes."""
     loaded = [sys.modules[name] for name in _PACKAGES if name in sys.modules]
-    if loaded:  # if both are, that of the script's own modules
+    if loaded:  # if both are imported, choose the one whose LightningModule the script subclasses
         return max(loaded, key=lambda package: len(package.LightningModule.__subclasses__()))
     return first_of(_PACKAGES)
 
 
 def first_of(packages: Iterable[str]) -> Any:
-    """Import the first one that is installed."""
+    """Import and return the first of these packages that is installed."""
     for name in packages:
         try:
             return importlib.import_module(name)
@@ -62,7 +62,7 @@ def first_of(packages: Iterable[str]) -> Any:
 
 @lru_cache(maxsize=4)
 def _strategy_of(package: Any, shard: bool) -> Any:
-    from ftkit.lightning.sharded import ShardedStrategy  # needs torch
+    from ftkit.lightning.sharded import ShardedStrategy  # this imports torch
     from ftkit.lightning.strategy import ReplicaStrategy
 
     ours = ShardedStrategy if shard else ReplicaStrategy

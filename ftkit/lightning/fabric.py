@@ -1,10 +1,10 @@
-"""Lightning Fabric over replicas that come and go.
+"""Run Lightning Fabric on replicas that may fail and rejoin.
 
     from ftkit.lightning.fabric import FtkitStrategy
 
     fabric = Fabric(strategy=FtkitStrategy(min_replicas=2))
 
-As in Lightning itself, the strategy for Fabric is called like that for the `Trainer`, in a module of its own.
+As in Lightning itself, the strategy has the same name as the one for the `Trainer`, in a separate module.
 """
 
 from __future__ import annotations
@@ -52,30 +52,30 @@ _PACKAGES = ("lightning.fabric", "lightning_fabric")
 if TYPE_CHECKING:
     Base: Any
 else:
-    Base = object  # the next one in the order of bases is Fabric's Strategy
+    Base = object  # the next base class is Fabric's Strategy
 
 
 class FtkitStrategy:
-    """A strategy for Lightning's `Fabric`: one process is one replica, and any of them may be lost.
+    """A fault-tolerant replacement for Fabric's `DDPStrategy`, in which each process is one replica.
 
-    The script keeps its loop. A step that fails changes nothing, and its samples come with the next batch. To
-    let a lost replica come back into the running epoch, count them by `fabric.strategy.epochs(10)` instead of
-    `range(10)`. docs/lightning.md says more.
+    The script keeps its own loop. A step that fails changes nothing, and its batches are drawn again. Loop
+    over `fabric.strategy.epochs(10)` instead of `range(10)`, so that a restarted replica resumes in the
+    running epoch. See docs/lightning.md for details.
 
     Args:
-        shard: split the models over the processes of each replica group (HSDP), which `ftkit launch
-            --nproc-per-group N` starts; without it each process is a replica.
-        settings: what `ftkit.Manager` takes: `min_replicas`, `job`, `etcd`, `replica_id` …; and Fabric's own
-            `accelerator`, `checkpoint_io`, `precision`.
+        shard: shard the models over the processes of each replica group (HSDP). Start these processes with
+            `ftkit launch --nproc-per-group N`.
+        settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job` and `etcd`, and those of
+            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the latter.
     """
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:
-        """Return a strategy of the Fabric that the script uses."""
+        """Return a strategy for the Fabric package that the script uses."""
         return _strategy_of(_fabric(), shard)(**settings)
 
 
 def _fabric() -> Any:
-    """Find Fabric, which comes in two packages."""
+    """Return the Fabric package that the script has imported, or otherwise the first one installed."""
     return first_of(sorted(_PACKAGES, key=lambda name: name not in sys.modules))
 
 
@@ -87,12 +87,12 @@ def _strategy_of(package: Any, shard: bool) -> Any:
 
 
 class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
-    """What Fabric asks of a strategy, for one device."""
+    """Fabric's strategy for one process and one device per replica."""
 
     _shards = False
-    """Whether a replica has several processes, over which the models are split."""
+    """Whether a replica has several processes, over which the models are sharded."""
     _mesh: DeviceMesh | None = None
-    """Those processes."""
+    """The processes of this replica group, if the models are sharded."""
 
     def __init__(
         self,
@@ -116,9 +116,9 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     @cached_property
     def _prepared(self) -> Prepared:
-        """Made when Fabric launches."""
+        """The manager and the prepared objects; this is created when Fabric launches."""
         prepared = Prepared(shards=self._shards, **self._options.manager)
-        engine_of(prepared.manager).on_quorum(self._take_place)
+        engine_of(prepared.manager).on_quorum(self._update_rank)
         engine_of(prepared.manager).on_quorum(self._check_recovery)
         return prepared
 
@@ -139,14 +139,14 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return {"num_replicas": size, "rank": rank}
 
     def epochs(self, number: int) -> Iterator[int]:
-        """Count passes over the data as the job does: who joins in the third one begins with that."""
+        """Yield the numbers of the remaining epochs, starting with the one that the job is in."""
         try:
             yield from self._prepared.epochs(number)
-        finally:  # also where the script breaks off
-            self._take_place()
+        finally:  # this also runs if the script leaves the loop early
+            self._update_rank()
 
     def setup_environment(self) -> None:
-        """Make the manager; the job is joined with the first batch."""
+        """Check the options and create the manager; the job is joined with the first batch."""
         num_devices = len(self.parallel_devices or ()) or 1
         check_processes(self.manager, num_devices, self.num_nodes)
         if num_devices > 1:
@@ -154,11 +154,11 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         self._options.choose_backend(self.manager, self.root_device)
         make_atomic(self.checkpoint_io)
         super().setup_environment()
-        self._take_place()
+        self._update_rank()
 
-    def _take_place(self) -> None:
+    def _update_rank(self) -> None:
         self.global_rank, self.world_size = place_of(self.manager)
-        self.local_rank = self.global_rank  # `fabric.print` asks this one
+        self.local_rank = self.global_rank  # `fabric.print` checks the local rank
         tell_rank(self.global_rank)
 
     @property
@@ -172,7 +172,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return bool(self.global_rank == 0) and not engine_of(self.manager).is_left_out()
 
     def _unscale(self, optimizer: Any) -> None:
-        """Fabric refuses to, as ours can be given a scale, too."""
+        """Unscale the gradients, which Fabric refuses for an optimizer that accepts a scale, like ours."""
         scaler = getattr(self.precision, "scaler", None)
         if scaler is not None:
             scaler.unscale_(optimizer)
@@ -185,7 +185,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         norm_type: float = 2.0,
         error_if_nonfinite: bool = True,
     ) -> torch.Tensor:
-        """Clip by the norm of the averages."""
+        """Clip the averaged gradients by their norm."""
         self._unscale(optimizer)
         own = self.precision.main_params(optimizer)
         return self._clip(own, max_norm, norm_type, error_if_nonfinite=error_if_nonfinite)
@@ -194,11 +194,11 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return torch.nn.utils.clip_grad_norm_(*args, **options)
 
     def clip_gradients_value(self, module: torch.nn.Module, optimizer: Any, clip_val: float) -> None:
-        """Clip each number of the averages."""
+        """Clip the averaged gradients by value."""
         self._unscale(optimizer)
         torch.nn.utils.clip_grad_value_(self.precision.main_params(optimizer), clip_val)
 
-    # -- what is prepared --------------------------------------------------------------------------------
+    # -- setting up objects ------------------------------------------------------------------------------
 
     def module_to_device(self, module: torch.nn.Module) -> None:
         """Move a module to the device of this replica."""
@@ -220,35 +220,35 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return module
 
     _has_scaler = False
-    """Whether the loss scale moves with committed steps."""
+    """Whether Fabric's GradScaler was replaced by one that is updated only in committed steps."""
 
     def setup_optimizer(self, optimizer: Any) -> Optimizer:
-        """Let the optimizer vote before it updates."""
+        """Wrap the optimizer so that it votes before each update."""
         return self._prepared.optimizer(super().setup_optimizer(optimizer))
 
     def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
-        """Prepare all of them."""
+        """Set up the module, the optimizers and the scheduler, so that all of them are healed."""
         if scheduler is not None:
             self._prepared.schedule(scheduler)
         return super().setup_module_and_optimizers(module, optimizers, scheduler)
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Deal the samples out in training."""
+        """Wrap the loader so that its training batches are split across the current replicas."""
         return self._prepared.loader(super().process_dataloader(dataloader))
 
     def no_backward_sync(self, module: Any, enabled: bool) -> AbstractContextManager[None]:
-        """Accumulate gradients; Fabric asks this of its `_backward_sync_control`."""
+        """Return a context that accumulates gradients locally, for Fabric's `_backward_sync_control`."""
         return self._prepared.no_sync(module) if enabled else nullcontext()
 
-    # -- what replicas tell each other -------------------------------------------------------------------
+    # -- collectives -------------------------------------------------------------------------------------
 
     def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Reduce a few numbers over the replicas."""
+        """Reduce a small tensor over the replicas."""
         refuse_group(group)
         if not isinstance(tensor, torch.Tensor):
             return tensor
         reduced = reduce(self.manager, tensor, reduce_op or "sum")
-        self._take_place()  # others may have been lost
+        self._update_rank()  # a peer may have died
         return reduced
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
@@ -272,7 +272,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         engine = engine_of(self.manager)
         if self._is_in_job and not engine.step.started:
             self.manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
-            self._take_place()
+            self._update_rank()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the value of the replica with rank `src`; before the job is joined, return `obj`."""
@@ -282,7 +282,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
             )
             return obj
         value = broadcast(self.manager, obj, src)
-        self._take_place()
+        self._update_rank()
         return value
 
     # -- checkpoints -------------------------------------------------------------------------------------
@@ -333,14 +333,14 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
 
 class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
-    """A replica is a group of processes, which hold a part of each model."""
+    """Fabric's strategy for replica groups in which each process holds a shard of each model."""
 
     _shards = True
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         self._parts: dict[int, tuple[Callable[[], torch.Tensor | None], torch.Tensor]] = {}
-        """By the id of a parameter from before sharding: itself, if it is still there, and the new one."""
+        """Maps the id of an unsharded parameter to a weak reference to it and to its sharded replacement."""
         self._optimizers: list[torch.optim.Optimizer] = []
 
     def module_to_device(self, module: torch.nn.Module) -> None:
@@ -349,7 +349,7 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
             super().module_to_device(module)
 
     def setup_module(self, module: Any) -> Any:
-        """Shard a module, unless the script has, and average its gradients from now on."""
+        """Shard a module unless the script has done so, and average its gradients from now on."""
         if not is_sharded(module):
             before = dict(module.named_parameters())
             shard(module, mesh=self._mesh)
@@ -360,13 +360,13 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         return super().setup_module(module)
 
     def setup_optimizer(self, optimizer: Any) -> Optimizer:
-        """Let the optimizer vote before it updates; it may have been made before the model was sharded."""
+        """Wrap the optimizer, which may have been created before the model was sharded."""
         self._take_parts(optimizer)
         self._optimizers.append(optimizer)
         return super().setup_optimizer(optimizer)
 
     def _take_parts(self, optimizer: torch.optim.Optimizer) -> None:
-        """Sharding makes new parameters: give them to an optimizer in place of those from before."""
+        """Replace an optimizer's parameters with the new ones that sharding has created."""
         state = optimizer.state_dict()
         for group in optimizer.param_groups:
             group["params"] = [self._part_of(parameter) for parameter in group["params"]]
@@ -377,13 +377,13 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         return part if known() is parameter else parameter
 
     def _clip(self, *args: Any, **options: Any) -> torch.Tensor:
-        """Clip by the norm of the whole gradient, not of this rank's part."""
+        """Clip by the norm of the full gradient instead of this rank's shard."""
         return clip_grad_norm_(self.manager, *args, **options)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return a number that one process has; of all else, what the first of this group has."""
+        """Return the number that rank `src` holds; for other types, the value of this group's first rank."""
         told = tell(self.manager, obj, src) if self._is_in_job else None
-        self._take_place()
+        self._update_rank()
         return tell_first(obj) if told is None else told
 
     def barrier(self, name: str | None = None) -> None:
@@ -391,18 +391,18 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         RanksOfGroup.barrier(self, name)
         _ReplicaStrategy.barrier(self, name)
 
-    # -- checkpoints are whole, as those of one process ----------------------------------------------------
+    # -- checkpoints hold the full model -------------------------------------------------------------------
 
     def get_module_state_dict(self, module: torch.nn.Module) -> dict[str, Any]:
-        """Gather a module for a checkpoint; all processes of the group call it."""
+        """Gather the full module for a checkpoint; all processes of the group must call this."""
         return whole_model(module)
 
     def load_module_state_dict(
         self, module: torch.nn.Module, state_dict: dict[str, Any], strict: bool = True
     ) -> None:
-        """Take this process's part of a module."""
+        """Load this process's shard of a module."""
         load_whole_model(module, state_dict, strict)
 
     def get_optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        """Gather an optimizer's state."""
+        """Gather an optimizer's full state."""
         return whole_optimizer(optimizer)

@@ -1,4 +1,4 @@
-"""Let the metrics of torchmetrics count what all replicas have seen."""
+"""Make torchmetrics combine the samples of all replicas."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import torch
 
 
 class SharedMetrics:
-    """Metrics that a model holds.
+    """The metrics of a model, connected to the other replicas.
 
-    What they call to reach the other replicas belongs to this process: a checkpoint, which may hold them
-    among the model's hyperparameters, is written without it.
+    The functions that reach the other replicas are valid only in this process. They are removed while a
+    checkpoint is written, because the model's hyperparameters may contain the metrics.
     """
 
     def __init__(
@@ -22,7 +22,7 @@ class SharedMetrics:
         available: Callable[[], bool],
         gather: Callable[..., list[torch.Tensor]],
     ) -> None:
-        """`available` says whether replicas can be reached now, and `gather` brings their tensors."""
+        """Connect the metrics. `available` tells whether peers can be reached; `gather` gets tensors."""
         found = metrics_of(model)
         self._before = [(m, m.distributed_available_fn, m.dist_sync_fn) for m in found]
         self._ours = [(m, available, gather) for m in found]
@@ -33,12 +33,12 @@ class SharedMetrics:
             metric.distributed_available_fn, metric.dist_sync_fn = available, gather
 
     def end(self) -> None:
-        """Leave them as they were."""
+        """Restore the metrics' original functions."""
         self._set(self._before)
 
     @contextmanager
     def ended(self) -> Iterator[None]:
-        """Leave them as they were, for as long as the body takes."""
+        """Restore the metrics' original functions for the duration of the context."""
         self._set(self._before)
         try:
             yield

@@ -1,7 +1,7 @@
-"""Leave out a fit that the others have ended, while the script of one who comes back begins from its top.
+"""Skip a fit that the peers have finished, when a restarted replica runs its script from the beginning.
 
-Those who are in a later fit tell of the earlier ones what a script reads after a fit: the metrics, the path
-of the best checkpoint, the number of steps.
+Peers that are in a later fit publish the results that a script reads after a fit: the metrics, the path of
+the best checkpoint and the number of steps.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from ftkit.errors import Overtaken
 logger = logging.getLogger(__name__)
 
 fits: list[Any] = []
-"""What each fit of this process has left."""
+"""The results of each fit of this process."""
 
 _NAME = "lightning"
 _MOST_BYTES = 100_000
-"""More is not told: each member's record in etcd holds it."""
+"""Larger results are not published, because they are stored in each member's record in etcd."""
 
 
 def ended() -> dict[str, str]:
-    """Return what the others are to know of the fits before the next one."""
+    """Return the results of the finished fits, encoded as user data for the peers."""
     file = io.BytesIO()
     torch.save(fits, file)
     text = b85encode(zlib.compress(file.getvalue())).decode()
@@ -36,20 +36,23 @@ def ended() -> dict[str, str]:
 
 
 class Launcher:
-    """Runs what the Trainer is called for, as Lightning wants it of an object of this name."""
+    """Implements Lightning's launcher interface, which wraps each call of the Trainer."""
 
     is_interactive_compatible = True
 
     def __init__(self, load: Callable[[Any], None], stop: type[Exception]) -> None:
-        """`load` is given what the others' fit has left, or None; `stop` lets the Trainer end in order."""
+        """Store `load`, which receives a skipped fit's results or None, and `stop`, which ends a fit."""
         self._load, self._stop = load, stop
 
     def launch(self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
-        """Call the function; if it is a fit that the others have ended, let the script go on to the next."""
+        """Call the function. If it is a fit that the peers have finished, take their results and stop."""
         try:
             return function(*args, **kwargs)
         except Overtaken as error:
-            logger.warning("left out fit %d of the script: the others have ended it", len(fits) + 1)
+            logger.warning(
+                "skipping fit() call %d of the script, because the peers have already finished it",
+                len(fits) + 1,
+            )
             text = error.user_data.get(_NAME)
             theirs = []
             if text is not None:
@@ -60,4 +63,4 @@ class Launcher:
             raise self._stop from error
 
     def kill(self, signum: int) -> None:
-        """Do nothing: there are no processes but this one."""
+        """Do nothing, because this launcher starts no processes."""

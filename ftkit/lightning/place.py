@@ -12,17 +12,17 @@ from typing import Any
 
 
 def tell_rank(rank: int) -> None:
-    """Let Lightning's functions for the first process alone know which one this is."""
-    from lightning_utilities.core.rank_zero import rank_zero_only  # all of its packages ask this one
+    """Set the rank that Lightning's `rank_zero_only` functions check."""
+    from lightning_utilities.core.rank_zero import rank_zero_only  # all Lightning packages use this
 
     vars(rank_zero_only)["rank"] = rank
 
 
 def begin_versions(loggers: Iterable[Any]) -> None:
-    """Let loggers that have written nothing yet look for the next free version when they first write.
+    """Make loggers that have not written yet choose the next free version when they first write.
 
-    Each has chosen one when its replica started, as the replica has that wrote until now; and Lightning's
-    CSVLogger deletes what it finds.
+    Each logger chose a version when its replica started, and the previous writer may have chosen the same
+    one. Lightning's CSVLogger would delete the files that it finds there.
     """
     for logger in loggers:
         known = vars(logger)

@@ -21,7 +21,7 @@ def save_progress(trainer: Any) -> dict[str, Any]:
 
 
 def end_epoch(state: dict[str, Any]) -> None:
-    """In the evaluation after the last batch of an epoch: who joins begins the next one."""
+    """Move a saved position to the next epoch if it lies after the last batch of its own."""
     batches, epochs = state["epoch_loop.batch_progress"], state["epoch_progress"]
     if batches["is_last_batch"] and batches["current"]["completed"] == batches["current"]["ready"]:
         batches["is_last_batch"] = False
@@ -47,9 +47,10 @@ def load_progress(trainer: Any, state: dict[str, Any]) -> None:
 
 
 def pack_scores(state: Any) -> Any:
-    """Write single numbers that are tensors as numbers.
+    """Replace scalar tensors with plain numbers.
 
-    Of tensors both sides must have the same. But which scores there are differs, as of the best checkpoints.
+    Tensors are received in place, so both sides must hold the same set of them. The set of scores differs
+    between replicas, for example those of the best checkpoints.
     """
     if isinstance(state, torch.Tensor) and state.dim() == 0:
         return {"score": state.item(), "dtype": str(state.dtype).removeprefix("torch.")}
@@ -59,7 +60,7 @@ def pack_scores(state: Any) -> Any:
 
 
 def unpack_scores(state: Any) -> Any:
-    """Return what was packed."""
+    """Turn the numbers that `pack_scores` has written back into tensors."""
     if isinstance(state, dict):
         if state.keys() == {"score", "dtype"}:
             return torch.tensor(state["score"], dtype=getattr(torch, state["dtype"]))

@@ -1,7 +1,7 @@
-"""The processes of one replica group, which hold a part of a Lightning script's model each (FSDP2).
+"""Support replica groups in which each process holds a shard of the model (FSDP2).
 
-`RanksOfGroup` is what the strategies for the Trainer and for Fabric have alike then. Checkpoints are whole,
-like those of one process.
+The sharded strategies for the Trainer and for Fabric share this code. Their checkpoints hold the full model,
+like those of a single process.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from ftkit.runtime.state import reshard
 if TYPE_CHECKING:
     Base: Any
 else:
-    Base = object  # the next one in the order of bases is a strategy for one process
+    Base = object  # the next base class is the strategy for one process per replica
 
 
 class RanksOfGroup(Base):  # type: ignore[misc]  # see above
-    """What a strategy does alike whose replicas have several processes."""
+    """The methods that both strategies need when a replica has several processes."""
 
     def setup_environment(self) -> None:
-        """Let the processes of this group find each other, then make the manager."""
+        """Initialize the process group of this replica group, and then create the manager."""
         on_gpu = self.root_device.type == "cuda"
         if on_gpu:
             torch.cuda.set_device(self.root_device)
-        if not dist.is_initialized():  # what is logged and decided is reduced on the host
+        if not dist.is_initialized():  # logged values and decisions are reduced on the CPU
             backend = "cpu:gloo,cuda:nccl" if on_gpu else "gloo"
             dist.init_process_group(backend, device_id=self.root_device if on_gpu else None)
         self._mesh: DeviceMesh | None = init_device_mesh(self.root_device.type, (dist.get_world_size(),))
@@ -43,18 +43,18 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
     def root_device(self) -> torch.device:
         """The device of this process."""
         devices: list[torch.device] = self.parallel_devices or [torch.device("cpu")]
-        if devices == [torch.device("cuda", 0)]:  # `devices=1` means one for each process
+        if devices == [torch.device("cuda", 0)]:  # `devices=1` means one device for each process
             devices = [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
         return devices[dist.get_node_local_rank(0) % len(devices)]
 
     def barrier(self, name: str | None = None) -> None:
-        """Wait for the other processes of this group: one of them writes what they read next."""
+        """Wait for the other processes of this group, for example until the first has written a file."""
         if dist.is_initialized():
             dist.barrier()
 
 
 def tell_first(value: Any) -> Any:
-    """Return what the first process of this group has, such as the folder of the checkpoints."""
+    """Return the value of this group's first process, such as the checkpoint directory."""
     found = [value]
     if dist.is_initialized():
         dist.broadcast_object_list(found)
@@ -62,28 +62,28 @@ def tell_first(value: Any) -> Any:
 
 
 def is_sharded(module: nn.Module) -> bool:
-    """Say whether a script has sharded its model itself."""
+    """Return whether the script has already sharded this module."""
     if any(isinstance(part, FSDPModule) for part in module.modules()):
-        return True  # after a forward pass their parameters are whole
+        return True  # after a forward pass, the parameters themselves are unsharded
     return any(isinstance(parameter, DTensor) for parameter in module.parameters())
 
 
 def whole_model(module: nn.Module) -> dict[str, Any]:
-    """Gather a model for a checkpoint; the first process of the group gets it, and all of them call this."""
+    """Gather the full model on the group's first process; all processes must call this."""
     reshard(module)
     options = states.StateDictOptions(full_state_dict=True, cpu_offload=True)
     return states.get_model_state_dict(module, options=options)
 
 
 def load_whole_model(module: nn.Module, state: Mapping[str, Any], strict: bool = True) -> None:
-    """Take this process's part of a model."""
-    reshard(module)  # after an evaluation it holds the gathered weights
+    """Load this process's shard from a full state dict."""
+    reshard(module)  # after an evaluation, the module holds the gathered weights
     options = states.StateDictOptions(full_state_dict=True, strict=strict)
     states.set_model_state_dict(module, dict(state), options=options)
 
 
 def whole_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Gather an optimizer's state, as `whole_model` does; `load_optimizer_state` takes it apart again."""
+    """Gather an optimizer's full state as `whole_model` does; `load_optimizer_state` shards it again."""
     state = optimizer.state_dict()
     parts = {i: {name: _whole(value) for name, value in part.items()} for i, part in state["state"].items()}
     return {**state, "state": parts}

@@ -1,7 +1,7 @@
-"""Split the model of a Lightning script over the processes of each replica group, by FSDP2.
+"""Shard a LightningModule over the processes of each replica group with FSDP2.
 
-Lightning calls `training_step`, never the module itself. So the modules within it are sharded, each as a
-whole, and the blocks of each `ModuleList` one by one.
+Lightning calls `training_step` instead of the module's `forward`, so the root cannot be an FSDP unit. Each
+child module becomes one unit, and so does each item of a `ModuleList`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ftkit.runtime.state import reshard
 
 
 class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
-    """A replica is a group of processes, which hold a part of the model each."""
+    """The Trainer's strategy for replica groups in which each process holds a shard of the model."""
 
     shards = True
     _averaged_at = 0
@@ -40,16 +40,16 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
             super().model_to_device()
 
     def _setup_model(self, model: Any) -> Any:
-        """Shard before the optimizers are made, unless `configure_model` has done so."""
+        """Shard the model before the optimizers are created, unless `configure_model` has done so."""
         module, trainer = self.lightning_module, self._trainer
-        reshard(module)  # else the optimizers of another fit would get the gathered weights
+        reshard(module)  # otherwise the optimizers of a second fit would get the gathered weights
         loops = (trainer.validate_loop, trainer.test_loop, trainer.predict_loop)
         for loop in (trainer.fit_loop.epoch_loop.val_loop, *loops):
-            loop.inference_mode = False  # what it gathers is used in training
+            loop.inference_mode = False  # weights gathered in an evaluation are reused in training
         if trainer.state.fn == "fit" and not is_sharded(module):
             own = [name for name, _ in module.named_parameters(recurse=False)]
             if own:
-                raise ConfigError(f"put {', '.join(own)} into a module of its own: only modules are sharded")
+                raise ConfigError(f"move {', '.join(own)} into a submodule; only submodules are sharded")
             for part in _parts(module):
                 shard(part, mesh=self._mesh)
         return model
@@ -66,7 +66,7 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
         return super().validation_step(*args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return what the first process of this group has; what replicas decide is told by one of them."""
+        """Return the value of this group's first process; a boolean is agreed on by all replicas."""
         if isinstance(obj, bool) and self.joined:
             return super().broadcast(obj, src)
         return tell_first(obj)
@@ -76,28 +76,28 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
         RanksOfGroup.barrier(self, name)
         ReplicaStrategy.barrier(self, name)
 
-    # -- checkpoints are whole, as those of one process ----------------------------------------------------
+    # -- checkpoints hold the full model -------------------------------------------------------------------
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """Gather the model for a checkpoint; all processes of the group call it."""
+        """Gather the full model for a checkpoint; all processes of the group must call this."""
         return whole_model(self.lightning_module)
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        """Gather an optimizer's state."""
-        return whole_optimizer(getattr(optimizer, "_optimizer", optimizer))  # Lightning wraps it
+        """Gather an optimizer's full state."""
+        return whole_optimizer(getattr(optimizer, "_optimizer", optimizer))  # unwrap a LightningOptimizer
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        """Take this process's part of the model."""
+        """Load this process's shard of the model."""
         load_whole_model(self.lightning_module, checkpoint["state_dict"], strict)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Take this process's part of each optimizer's state."""
+        """Load this process's shard of each optimizer's state."""
         for optimizer, state in zip(self.optimizers, checkpoint["optimizer_states"], strict=True):
             load_optimizer_state(optimizer, state)
 
 
 def _parts(module: nn.Module) -> Iterator[nn.Module]:
-    """Return the modules with parameters right within this one, looking into lists."""
+    """Yield the child modules that have parameters, descending into ModuleList and ModuleDict."""
     for part in module.children():
         if isinstance(part, nn.ModuleList | nn.ModuleDict):
             yield from _parts(part)

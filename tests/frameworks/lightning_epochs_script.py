@@ -1,4 +1,4 @@
-"""A Lightning script in which much depends on the epoch; run by test_lightning, which loses a replica."""
+"""A Lightning script whose behaviour depends on the epoch; test_lightning kills one of its replicas."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ftkit.lightning import FtkitStrategy
 
 
 class NoJson:
-    """What cannot be sent to another replica."""
+    """An object that cannot be sent to another replica."""
 
 
 def die_while_copying(source: str, destination: str) -> None:
@@ -30,7 +30,7 @@ def die_while_copying(source: str, destination: str) -> None:
 
 
 class Model(lightning.LightningModule):
-    """Its penalty grows with each epoch, and is kept by Lightning's hooks for checkpoints."""
+    """A model whose penalty grows with each epoch and is saved by the checkpoint hooks."""
 
     def __init__(self, die_at: int, ends_by: str, dies_in_save: bool) -> None:
         super().__init__()
@@ -51,7 +51,7 @@ class Model(lightning.LightningModule):
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> torch.Tensor:
         if self.trainer.world_size == 1 and self.current_epoch < 2:
-            time.sleep(1.0)  # the other one is to be there when this one is lost
+            time.sleep(1.0)  # give the other replica time to join before this one fails
         if self.global_step == self.die_at:
             os.kill(os.getpid(), signal.SIGKILL)
         inputs, targets = batch
@@ -73,7 +73,7 @@ class Model(lightning.LightningModule):
 
 
 def main() -> None:
-    """Train four epochs, in which steps have one batch, two, two and one."""
+    """Train for four epochs, whose steps accumulate 1, 2, 2 and 1 batches."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--until")
     parser.add_argument("--die-at", type=int, default=-1)

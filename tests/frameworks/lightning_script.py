@@ -1,6 +1,6 @@
-"""A Lightning script as its users write them; run by test_lightning, which loses its replicas.
+"""A typical Lightning script, whose replicas test_lightning kills.
 
-With `--plain` it is what it was before: one process, which trains on what all replicas have together.
+With `--plain`, it runs without ftkit in one process, on the batches of all replicas together.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Model(lightning.LightningModule):
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> torch.Tensor:
         inputs, targets = batch
-        self.seen(inputs)  # keeps averages, which nothing depends on
+        self.seen(inputs)  # this only updates the running statistics
         outputs = self.net(inputs)
         loss = (outputs - targets).square().mean()
         self.error(outputs, targets)

@@ -1,6 +1,6 @@
-"""Scripts with a loop of their own, for Fabric and Accelerate; run by test_own_loop, which loses replicas.
+"""Training loops for Fabric and Accelerate, whose replicas test_own_loop kills.
 
-With `--plain` each is what it was before: one process, which trains on what all replicas have together.
+With `--plain`, each runs without ftkit in one process, on the batches of all replicas together.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def main() -> None:
         net.eval()
         with torch.no_grad():
             losses = [(net(x) - y).square().mean() for x, y in batches]
-        assert len(losses) == 2, "all data, on each replica"
+        assert len(losses) == 2, "each replica evaluates on all data"
         found.append(float(sum(losses)))
         if args.die_in_last_evaluation and len(found) == EPOCHS:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -104,7 +104,7 @@ def with_fabric(
                 optimizer.zero_grad()
         evaluate(model, everything)
         mean = fabric.all_reduce(torch.tensor(float(fabric.global_rank)))
-        assert fabric.broadcast(61 if fabric.global_rank == 0 else None) == 61, "a decision of the first one"
+        assert fabric.broadcast(61 if fabric.global_rank == 0 else None) == 61, "the value of rank 0"
         fabric.save(args.folder / f"{epoch}.ckpt", {"model": model, "optimizer": optimizer})
     return {"epochs": epochs, "writes": fabric.is_global_zero, "mean": float(mean)}
 

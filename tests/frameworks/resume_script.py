@@ -1,6 +1,6 @@
-"""Go on with Fabric, on a model that is split over two processes, from a checkpoint that one process wrote.
+"""Resume a model that Fabric shards over two processes from the checkpoint of a single process.
 
-Run by test_own_loop, under torchrun.
+test_own_loop runs this script under torchrun.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def make() -> tuple[nn.Module, torch.optim.Optimizer]:
 
 
 def train(model: Any, optimizer: Any, *, fabric: Any = None) -> None:
-    """Take three steps; both processes have the same samples, so that their mean is what one computes."""
+    """Take three steps. Both processes use the same samples, so they compute what one process would."""
     for step in range(3):
         optimizer.zero_grad()
         loss = (model(torch.full((2, 4), float(step))) - 1).square().mean()
@@ -65,7 +65,7 @@ def main() -> None:
     one, two = nn.Linear(4, 4), nn.Linear(4, 1)
     before = [one.weight.detach().clone(), two.weight.detach().clone()]
     both = torch.optim.SGD([*one.parameters(), *two.parameters()], lr=0.1)
-    first, both = other.setup(one, both)  # which has parameters of a model that is sharded later
+    first, both = other.setup(one, both)  # this optimizer also holds a model that is sharded later
     second = other.setup(two)
     other.backward(second(first(torch.ones(2, 4))).sum())
     both.step()

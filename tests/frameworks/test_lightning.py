@@ -1,4 +1,4 @@
-"""A Lightning script means the same on replicas that are lost and come back."""
+"""A Lightning script gives the same result when its replicas die and rejoin."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ PATIENCE_S = 180.0
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_replicas_that_die_end_as_one_process_that_does_not(
+def test_killed_replicas_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
-    """One dies in the middle of a step, the other one while it validates; nobody can go on alone."""
+    """One replica dies inside a step, and the other during validation. Neither may continue alone."""
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT
     first = job.start("trainer-0", "--folder", tmp_path / "logs", "--die-at", "validate10")
     second = job.start("trainer-1", "--folder", tmp_path / "logs", "--die-at", "train3")
     alone = job.start("alone", "--folder", tmp_path / "alone", "--plain")
-    job.wait(lambda: not second.alive, "the second one to die", [first], PATIENCE_S)
+    job.wait(lambda: not second.alive, "the second replica to die", [first], PATIENCE_S)
     second = job.start("trainer-1", "--folder", tmp_path / "logs")
-    job.wait(lambda: not first.alive, "the first one to die", [second], PATIENCE_S)
+    job.wait(lambda: not first.alive, "the first replica to die", [second], PATIENCE_S)
     first = job.start("trainer-0", "--folder", tmp_path / "logs")
     mine, other, plain = job.wait_end([first, second, alone], PATIENCE_S)
 
@@ -45,19 +45,21 @@ def test_replicas_that_die_end_as_one_process_that_does_not(
     assert Path(mine["best"]).exists()
     assert (mine["writes"], other["writes"]) == (True, False)
     logged, expected = losses(tmp_path / "logs"), losses(tmp_path / "alone")
-    assert set(logged) >= set(range(10, mine["step"]))  # what a dead one has not yet written is lost
+    assert set(logged) >= set(range(10, mine["step"]))  # a killed writer loses unflushed rows
     assert logged == pytest.approx({step: expected[step] for step in logged}, rel=1e-3)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_who_comes_back_begins_the_others_epoch(cluster: Callable[..., Cluster], etcd_url: str) -> None:
-    """How many batches a step has, averaged weights, and what the hooks for checkpoints would save."""
+def test_a_restarted_replica_starts_in_the_epoch_of_its_peers(
+    cluster: Callable[..., Cluster], etcd_url: str
+) -> None:
+    """It receives the accumulation factor, the averaged weights and the state of the checkpoint hooks."""
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT.with_name("lightning_epochs_script.py")
     first = job.start("trainer-0")
     second = job.start("trainer-1", "--die-at", 10)  # in the second epoch
-    job.wait(lambda: not second.alive, "the second one to die", [first], PATIENCE_S)
+    job.wait(lambda: not second.alive, "the second replica to die", [first], PATIENCE_S)
     second = job.start("trainer-1")
     mine, other = job.wait_end([first, second], PATIENCE_S)
     assert mine == other
@@ -67,19 +69,19 @@ def test_who_comes_back_begins_the_others_epoch(cluster: Callable[..., Cluster],
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", ["SIGSTOP", pytest.param("SIGKILL", marks=pytest.mark.extended)])
-def test_the_writer_is_lost_in_an_evaluation(
+def test_a_peer_takes_over_when_the_writer_fails_during_validation(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, number: str
 ) -> None:
-    """Another one writes the checkpoint, which is the best of all.
+    """The other replica writes the checkpoint of that epoch, which is the best one.
 
-    One that was frozen is healed where Lightning is about to end an old epoch.
+    A suspended writer is healed at the point where Lightning is about to end an old epoch.
     """
     job = cluster(etcd_url, min_replicas=1)
     job.trainer = SCRIPT.with_name("lightning_epochs_script.py")
     words = ("--folder", tmp_path, "--epochs", 60)
     first = job.start("trainer-0", *words, "--evaluation-ends-by", number)
     second = job.start("trainer-1", *words)
-    job.wait(lambda: len(second.rows()) > 6, "it to go on alone", [second], PATIENCE_S)
+    job.wait(lambda: len(second.rows()) > 6, "the survivor to continue alone", [second], PATIENCE_S)
     if number == "SIGKILL":
         (other,) = job.wait_end([second], PATIENCE_S)
     else:
@@ -110,10 +112,10 @@ def test_a_peer_writes_the_checkpoint_whose_writer_dies_during_the_save(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_who_stood_still_to_the_end_writes_nothing(
+def test_a_replica_suspended_until_the_end_writes_no_checkpoint(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
-    """The others have written the checkpoint of the last epoch, and left."""
+    """The peer has written the checkpoint of the last epoch and has exited."""
     job = cluster(etcd_url, min_replicas=1)
     job.trainer = SCRIPT.with_name("lightning_epochs_script.py")
     words = ("--folder", tmp_path / "saved", "--epochs", 3)
@@ -130,12 +132,12 @@ def test_who_stood_still_to_the_end_writes_nothing(
 @pytest.mark.timeout(400)  # nine processes load Lightning
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 @pytest.mark.extended
-def test_groups_that_share_a_model_end_as_one_process(
+def test_sharded_groups_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, device: str
 ) -> None:
-    """Two groups of two processes, over which the model is split; one group dies and comes back.
+    """The model is sharded over each of two groups of two processes. One group dies and rejoins.
 
-    These use the other one of Lightning's two packages.
+    This test uses the `pytorch_lightning` package.
     """
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT
@@ -143,7 +145,7 @@ def test_groups_that_share_a_model_end_as_one_process(
     words = ("--folder", tmp_path / "logs", "--shard", "--accelerator", device)
     first = job.start_ranks("trainer-0", *words)
     second = job.start_ranks("trainer-1", *words, "--die-at", "train3")
-    job.wait(lambda: not any(rank.alive for rank in second), "the second one to die", first, PATIENCE_S)
+    job.wait(lambda: not any(rank.alive for rank in second), "the second replica to die", first, PATIENCE_S)
     second = job.start_ranks("trainer-1", *words)
     plain, *found = job.wait_end([alone, *first, *second], PATIENCE_S)
     for one in found:

@@ -1,4 +1,4 @@
-"""What Lightning's Trainer can do means the same with FtkitStrategy, also when steps are repeated."""
+"""The Trainer's features give the same result with FtkitStrategy, even when steps are repeated."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from ftkit.config import lightning_seed
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # Lightning's own
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # Lightning issues warnings
 
 lightning = pytest.importorskip("lightning", reason="needs the extra `lightning`")
 
@@ -23,7 +23,7 @@ FAILS = (1, 6, 7)
 
 
 class Module(lightning.LightningModule):
-    """Fails now and then, if ftkit repeats the step."""
+    """Makes the steps in FAILS fail once when it runs with ftkit."""
 
     def __init__(self, schedule: Callable[..., object] | None) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ class Module(lightning.LightningModule):
 
 
 class Manual(Module):
-    """Steps its optimizer and its schedule itself."""
+    """Steps its optimizer and its scheduler manually."""
 
     def __init__(self, schedule: Callable[..., object] | None) -> None:
         super().__init__(schedule)
@@ -106,7 +106,7 @@ class Quasi(Module):
 
 
 class EveryThird(Manual):
-    """Steps after each third batch of an epoch, which has ten: what is left over counts in the next one."""
+    """Steps after every third batch. An epoch has ten batches, so a step spans two epochs."""
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> torch.Tensor:
         inputs, targets = batch
@@ -137,7 +137,7 @@ def plateau(optimizer: torch.optim.Optimizer) -> object:
 
 
 def half() -> dict[str, Any]:
-    """16 bits with a loss scale, which Lightning offers on GPUs only."""
+    """Return a float16 precision plugin with a loss scale, which Lightning only sets up on GPUs."""
     from lightning.pytorch.plugins import MixedPrecision
 
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**18, growth_interval=4)
@@ -201,7 +201,7 @@ def fit(
         pytest.param(Quasi, None, {"max_epochs": 1}, id="LBFGS"),
     ],
 )
-def test_a_fit_means_what_it_did(
+def test_a_fit_with_repeated_steps_equals_a_plain_fit(
     kind: type[Module], schedule: Callable[..., object] | None, arguments: dict[str, Any]
 ) -> None:
     plain, before = fit(True, kind, schedule, **arguments)
@@ -223,14 +223,14 @@ def same_weights(module: Module, plain: Module) -> None:
         assert torch.allclose(one, other, atol=1e-4), name
 
 
-def test_a_step_may_go_on_in_the_next_epoch() -> None:
+def test_a_step_may_span_two_epochs() -> None:
     plain, before = fit(True, EveryThird, each("step"))
     module, trainer = fit(False, EveryThird, each("step"))
     assert trainer.global_step == before.global_step == 9
     same_weights(module, plain)
 
 
-def test_a_fit_goes_on_from_a_checkpoint_in_the_middle_of_an_epoch(tmp_path: Path) -> None:
+def test_a_fit_resumes_from_a_checkpoint_in_the_middle_of_an_epoch(tmp_path: Path) -> None:
     from lightning.pytorch.callbacks import ModelCheckpoint
 
     plain, before = fit(True, Module, each("step"))
@@ -242,8 +242,8 @@ def test_a_fit_goes_on_from_a_checkpoint_in_the_middle_of_an_epoch(tmp_path: Pat
         assert torch.allclose(one, other, atol=1e-4)
 
 
-def test_who_joins_knows_of_the_last_checkpoint() -> None:
-    """Else it would write the next one at another batch than the others, who wait for each other there."""
+def test_a_joining_replica_learns_of_the_last_checkpoint() -> None:
+    """Otherwise it would save after another batch than its peers, which wait for each other there."""
     from lightning.pytorch.callbacks import ModelCheckpoint
 
     from ftkit.lightning.state import load_place, save_place

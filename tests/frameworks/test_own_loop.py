@@ -1,4 +1,4 @@
-"""Scripts that keep their own loop mean the same on replicas that are lost and come back."""
+"""Fabric and Accelerate scripts give the same result when their replicas die and rejoin."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ PATIENCE_S = 120.0
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("framework", ["fabric", "accelerate"])
-def test_replicas_that_die_end_as_one_process_that_does_not(
+def test_killed_replicas_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, framework: str
 ) -> None:
-    """Both die, one after the other, in the middle of a step and of an epoch; nobody can go on alone."""
+    """Each replica dies in turn, in the middle of a step and of an epoch. Neither may continue alone."""
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT
     words = ("--framework", framework, "--folder", tmp_path / "job")
     first = job.start("trainer-0", *words, "--die-at", 8)
     second = job.start("trainer-1", *words, "--die-at", 3)
     alone = job.start("alone", "--framework", framework, "--folder", tmp_path / "alone", "--plain")
-    job.wait(lambda: not second.alive, "the second one to die", [first], PATIENCE_S)
+    job.wait(lambda: not second.alive, "the second replica to die", [first], PATIENCE_S)
     second = job.start("trainer-1", *words)
-    job.wait(lambda: not first.alive, "the first one to die", [second], PATIENCE_S)
+    job.wait(lambda: not first.alive, "the first replica to die", [second], PATIENCE_S)
     first = job.start("trainer-0", *words)
     mine, other, plain = job.wait_end([first, second, alone], PATIENCE_S)
 
@@ -48,7 +48,7 @@ def test_replicas_that_die_end_as_one_process_that_does_not(
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("framework", ["fabric", "accelerate"])
-def test_another_one_saves_when_the_first_dies_in_the_last_evaluation(
+def test_a_peer_saves_when_the_writer_dies_in_the_last_evaluation(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, framework: str
 ) -> None:
     job = cluster(etcd_url, min_replicas=2)
@@ -56,7 +56,7 @@ def test_another_one_saves_when_the_first_dies_in_the_last_evaluation(
     words = ("--framework", framework, "--folder", tmp_path)
     first = job.start("trainer-0", *words, "--die-in-last-evaluation")
     second = job.start("trainer-1", *words)
-    job.wait(lambda: not first.alive, "the first one to die", [second], PATIENCE_S)
+    job.wait(lambda: not first.alive, "the first replica to die", [second], PATIENCE_S)
     (other,) = job.wait_end([second], PATIENCE_S)
     assert (other["epochs"], other["writes"]) == ([0, 1, 2], True)
     assert (tmp_path / {"fabric": "2.ckpt", "accelerate": "2/model.safetensors"}[framework]).exists()
@@ -65,19 +65,19 @@ def test_another_one_saves_when_the_first_dies_in_the_last_evaluation(
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.extended
-def test_fabric_splits_a_model_over_each_group(
+def test_fabric_shards_a_model_over_each_group(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
-    """Two groups of two processes; both groups die, one after the other. Its checkpoints are whole."""
+    """Each of two groups of two processes dies in turn. The checkpoints hold the full model."""
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT
     words = ("--framework", "fabric", "--folder", tmp_path / "job", "--shard")
     alone = job.start("alone", "--framework", "fabric", "--folder", tmp_path / "alone", "--plain")
     first = job.start_ranks("trainer-0", *words, "--die-at", 8)
     second = job.start_ranks("trainer-1", *words, "--die-at", 3)
-    job.wait(lambda: not any(rank.alive for rank in second), "the second one to die", first, PATIENCE_S)
+    job.wait(lambda: not any(rank.alive for rank in second), "the second replica to die", first, PATIENCE_S)
     second = job.start_ranks("trainer-1", *words)
-    job.wait(lambda: not any(rank.alive for rank in first), "the first one to die", second, PATIENCE_S)
+    job.wait(lambda: not any(rank.alive for rank in first), "the first replica to die", second, PATIENCE_S)
     first = job.start_ranks("trainer-0", *words)
     plain, *found = job.wait_end([alone, *first, *second], PATIENCE_S)
 
@@ -94,8 +94,8 @@ def test_fabric_splits_a_model_over_each_group(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_fabric_takes_its_parts_of_what_one_process_has_saved(tmp_path: Path) -> None:
-    """Weights and moments; and it writes them as one process would."""
+def test_sharded_fabric_resumes_from_the_checkpoint_of_one_process(tmp_path: Path) -> None:
+    """It loads the weights and the optimizer's moments, and saves them as one process would."""
     words = ("torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     script = SCRIPT.with_name("resume_script.py")
     subprocess.run([sys.executable, "-m", *words, script, tmp_path], check=True, timeout=PATIENCE_S)
