@@ -12,7 +12,7 @@ import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import torch
 from torch.utils.weak import TensorWeakRef
@@ -199,13 +199,16 @@ class Optimizer(torch.optim.Optimizer):
         A joining replica is healed in this call, so a `current_step()` that was read earlier may differ
         between replicas. No step begins while another optimizer has yet to apply its part of the last one.
         """
-        begins = not (self._saves_or_loads() or self._updates.is_waiting_after(self.optimizer))
+        begins = not self._saves_or_loads()
         if begins and self._updates.is_incomplete:
-            self._manager.finish_step()
+            begins = not self._updates.has_stepped(self.optimizer)
+            if begins:
+                self._manager.finish_step()
         if begins and not self._engine.data_has_ended():  # A script may call this after its last step.
             step = self._manager.start_step()
             self._engine.passes.drop()
-            self._averages = None
+            if self._averages is not None:
+                self._averages = None
         else:
             step = self._manager.current_step()
         self.optimizer.zero_grad(set_to_none)
@@ -239,8 +242,11 @@ class Optimizer(torch.optim.Optimizer):
             )
         if not self._vote():
             return loss
-        with self._applying():
+        try:
             result = self._update(*((None, *args) if args else ()), **kwargs)
+        except BaseException as error:
+            self._fail(error)
+        self._finish()
         return result if closure is None else loss
 
     def step_with_rollback(self, run: Callable[[Callable[[], Any]], Any], closure: Callable[[], Any]) -> Any:
@@ -319,7 +325,7 @@ class Optimizer(torch.optim.Optimizer):
             return None
 
     def _vote(self) -> bool:
-        self.committed = False
+        vars(self)["committed"] = False  # This bypasses `__setattr__`, because it runs in every step.
         return self._updates.vote(self.optimizer, self._manager)
 
     @contextmanager
@@ -328,15 +334,21 @@ class Optimizer(torch.optim.Optimizer):
         try:
             yield
         except BaseException as error:
-            self._updates.finish(self.optimizer, self._manager, error)
-            if not isinstance(error, Exception):
-                raise
-            raise FtkitError(
-                "the committed update failed half way on this replica "
-                f"({type(error).__name__}: {error}); the replica heals from its peers at the next step"
-            ) from error
+            self._fail(error)
+        self._finish()
+
+    def _finish(self) -> None:
         self._updates.finish(self.optimizer, self._manager)
-        self.committed = True
+        vars(self)["committed"] = True
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        self._updates.finish(self.optimizer, self._manager, error)
+        if not isinstance(error, Exception):
+            raise error
+        raise FtkitError(
+            "the committed update failed half way on this replica "
+            f"({type(error).__name__}: {error}); the replica heals from its peers at the next step"
+        ) from error
 
     def _saves_or_loads(self) -> bool:
         """Return whether the caller is saving or loading state, so that the call is not part of a step."""

@@ -93,12 +93,17 @@ class Updates:
         for wrapper in self.wrappers:
             wrapper.mark_averaged()
 
-    def is_waiting_after(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether `optimizer` has used the last vote and others are expected to follow."""
-        return self.is_incomplete and optimizer in self._stepped
+    def has_stepped(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether `optimizer` has used the last vote."""
+        return optimizer in self._stepped
 
     def vote(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
         """Return whether `optimizer` may update its parameters; vote unless the last vote covers it."""
+        if len(self._wrappers) == 1:  # Most scripts have one optimizer, which needs no bookkeeping.
+            self._is_open = False
+            self.committed = voter.should_commit()
+            self._is_open, self.last_voted_in, self._stepped = True, self._passes.step, [optimizer]
+            return self.committed
         turns = self._passes.turns
         wrapper = next((w for w in self.wrappers if w.optimizer is optimizer), None)
         may_share = self.is_between_steps and optimizer not in self._stepped
@@ -129,8 +134,8 @@ class Updates:
 
         If an expected optimizer does not follow, the step is finished when the next one begins.
         """
-        for wrapper in self.wrappers:
-            if wrapper.optimizer is optimizer:
+        for reference in self._wrappers:
+            if (wrapper := reference()) is not None and wrapper.optimizer is optimizer:
                 wrapper.mark_averaged()  # An update may overwrite the gradients.
         if error is not None or not self._expected:
             voter.finish_step(error)
