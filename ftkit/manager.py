@@ -1,4 +1,4 @@
-"""Offer training scripts the public API of one rank; `ftkit.runtime.engine` does the work.
+"""Define the public API of one rank, which `ftkit.runtime.engine` implements.
 
 manager = Manager(state={"model": model, "optimizer": optimizer}, min_replicas=2)
 model = DistributedDataParallel(manager, model)
@@ -37,31 +37,33 @@ from ftkit.runtime.telemetry import TimelineEvent
 from transport import Transport
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack  # in `typing` from Python 3.11 on
+    from typing_extensions import Unpack  # It is in `typing` since Python 3.11.
 
     from ftkit.config.arguments import SettingArguments
 
 
 class Manager(DeprecatedManagerNames):
-    """One rank of one replica group in a fault tolerant job.
+    """One rank of one replica group in a fault-tolerant job.
 
     Args:
-        pg: the process group that carries the gradients; by default NCCL if the model is on a GPU, else gloo.
-        load_state_dict: receives the state that `state_dict` returned at a healthy peer. Both are called at a
-            step boundary, on the training thread, and may use the group's own collectives. With local
-            training they are for what a script keeps beside the model: a joiner receives it from one member.
-        state_dict: returns the live state, without copying: nested dicts and lists of tensors and numbers.
-        state: the objects that a joining replica receives from its peers, by name: any objects with
-            `state_dict` and `load_state_dict`. It replaces the two callbacks. See `register_state`.
-        min_replicas: fewest replica groups that may commit a step; `min_replica_size` is a synonym.
-        transport: how the live state travels: "http" (the default), "pg" (over the process group),
-            or an object of your own.
+        pg: the process group for the gradients; the default is NCCL for a model on a GPU, and otherwise gloo.
+        load_state_dict: loads what `state_dict` has returned on a healthy peer. Both callbacks run between
+            steps on the training thread, and may use collectives within the replica group. With LocalSGD or
+            DiLoCo, they cover the state other than the model, which a joining replica receives from one peer.
+        state_dict: returns the live state without copying it, as nested dicts and lists of tensors and
+            numbers.
+        state: the objects that a joining replica receives from its peers, by name. Any object with
+            `state_dict` and `load_state_dict` is accepted. It replaces the two callbacks. See
+            `register_state`.
+        min_replicas: the minimum number of replica groups for a step; `min_replica_size` is a synonym.
+        transport: how state is sent for healing: "http" (the default), "pg" (over the process group), or a
+            custom `Transport`.
         user_data: a few strings that the other members can read.
-        handle_sigterm: leave in order at the next step boundary when SIGTERM arrives.
-        settings: any setting of `ftkit.config.Settings` by its name: `etcd`, `job`, `replica_id` …
+        handle_sigterm: whether to leave the job gracefully at the next step boundary after SIGTERM.
+        settings: any field of `ftkit.config.Settings`, such as `etcd`, `job` or `replica_id`.
 
     Raises:
-        ConfigError: settings that are wrong or contradict each other.
+        ConfigError: the settings are invalid or contradict each other.
     """
 
     def __init__(
@@ -105,22 +107,23 @@ class Manager(DeprecatedManagerNames):
     # -- the step ----------------------------------------------------------------------------------
 
     def start_step(self) -> int:
-        """Begin a step: be in a quorum, and healed. Costs nothing while nothing changes; idempotent.
+        """Begin a step, after joining a quorum and healing if necessary; do nothing if a step is running.
 
-        Returns how many steps were committed before it: the same on all replicas, also on one that has just
-        been healed. Set by it what depends on the step, not by a `current_step()` that was read before.
+        Return the number of committed steps, which is the same on all replicas, including one that has just
+        healed. Compute step-dependent values from it, not from an earlier `current_step()`. The call needs no
+        communication while the quorum is unchanged.
 
         Raises:
-            Left: this group was drained or got SIGTERM; a SystemExit with code 0.
+            Left: this group was drained or has received SIGTERM; it is a SystemExit with code 0.
             QuorumTimeout: no quorum formed within `quorum_timeout`.
             StepFailed: the step failed more than `max_retries` times in a row.
-            StateDiffers: this replica's state differed from the others' twice in a row.
-            FtkitError: the job refuses this member.
+            StateDiffers: this replica diverged from its peers twice in a row.
+            FtkitError: the job refuses this replica.
         """
         return self._engine.start_step()
 
     def join(self) -> None:
-        """Be in a quorum, and healed, without beginning a step; idempotent. Raises like `start_step`."""
+        """Join a quorum and heal without beginning a step; it is idempotent and raises like `start_step`."""
         self._engine.join()
 
     start_quorum = start_step
@@ -128,21 +131,22 @@ class Manager(DeprecatedManagerNames):
     def allreduce(
         self, tensor: torch.Tensor, should_quantize: Quantize = False, *, average: bool = True
     ) -> Collective:
-        """Average (or sum) a tensor over the contributors, in place and in the background.
+        """Average or sum a tensor over the replicas, in place and asynchronously.
 
-        `should_quantize`: send it as 8-bit integers (True or "int8"), or as "int4".
-        Returns a work with `wait()` and `get_future()`. After the first error of a step it does nothing and
-        never raises: the vote will fail, and the step is repeated. On a GPU waiting stops the device only.
+        With `should_quantize`, the tensor is sent as 8-bit integers (True or "int8") or as "int4". The result
+        has the methods `wait()` and `get_future()`. On a GPU, waiting blocks only the device. After the first
+        error in a step, the call does nothing and does not raise; the vote then fails and the step is
+        repeated.
 
         Raises:
-            ConfigError: the tensor is in host memory, and the gradients travel over NCCL.
+            ConfigError: the tensor is in host memory, but the process group is NCCL.
         """
         self._engine.need_step()
         group = self._engine.connections.data
         if not (tensor.is_cuda or group.takes_host_tensors):
             raise ConfigError(
-                f"{type(group).__name__} reduces what is on a GPU only: move the tensor "
-                "there, or give the manager a `pg=ProcessGroupGloo()`"
+                f"{type(group).__name__} reduces tensors on a GPU only; move the tensor "
+                "to the GPU, or pass `pg=ProcessGroupGloo()` to the manager"
             )
         self._engine.step.passes.note_averaged(tensor.numel() * average)
         collectives, codec = self._engine.step.collectives, codec_of(should_quantize)
@@ -151,15 +155,15 @@ class Manager(DeprecatedManagerNames):
     def average_metrics(
         self, metrics: Mapping[str, float | torch.Tensor], *, weight: float = 1.0, by_all_ranks: bool = False
     ) -> dict[str, float]:
-        """Average a few numbers over the replicas, in a step or between two; the answer is the same on all.
+        """Average a few numbers over the replicas, within or between steps; all get the same result.
 
-        All replicas call it at the same place, with the same names. `weight` is how much those of this one
-        count, such as the number of samples behind them; without any the averages are NaN. Before the first
-        step this joins the job.
+        All replicas must call this at the same place with the same names. `weight` is the weight of this
+        replica's numbers, such as its number of samples. If all weights are zero, the averages are NaN.
+        Before the first step, the call joins the job.
 
-        If a member is lost between two steps, the others average without it. Within a step they get their own
-        numbers back, and repeat it. Groups of several ranks get their own back between steps, too, unless all
-        ranks of each group call this, and say so by `by_all_ranks`.
+        If a replica is lost between steps, the others average without it. If it is lost within a step, they
+        get their own numbers back and repeat the step. Groups of several ranks also get their own numbers
+        back between steps, unless every rank makes the call with `by_all_ranks=True`.
         """
         self._engine.refuse_in_local_training()
         self._engine.finish_update()
@@ -168,12 +172,12 @@ class Manager(DeprecatedManagerNames):
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
         by_all_ranks, before = by_all_ranks or self.settings.group_world_size == 1, self.quorum_id
         averages = self._engine.step.average(own, weight, by_all_ranks=by_all_ranks)
-        if self.quorum_id != before:  # others are lost, perhaps the one that was to save this step
+        if self.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
             self._engine.saves = self._engine.committed and self.participating_rank() == 0
         return averages
 
     def set_weight(self, w: float) -> None:
-        """Let this replica enter the step's averages with weight `w`; all must call it, before backward.
+        """Give this replica the weight `w` in the step's averages; all must call it before the backward pass.
 
         Raises:
             FtkitError: `w` is negative or not finite, or all weights are zero.
@@ -182,32 +186,33 @@ class Manager(DeprecatedManagerNames):
         self._engine.step.set_weight(w)
 
     def should_commit(self) -> bool:
-        """Vote: True on every member of the quorum, or on none. The update is due after a True."""
+        """Vote on the step and return the result; if it is True, the caller must apply the update."""
         return self._engine.should_commit()
 
     def finish_step(self, error: BaseException | None = None) -> None:
-        """Say that the update was applied, or failed half way: then this member heals.
+        """Report that the update was applied, or that it failed partway, in which case this replica heals.
 
-        Called by `ftkit.Optimizer`. Without it the next `start_step` takes the update for applied.
+        `ftkit.Optimizer` calls this. If it is not called, the next `start_step` assumes that the update was
+        applied.
         """
         self._engine.finish_step(error)
 
     def report_error(self, e: Exception, *, at_once: bool = True) -> None:
-        """Make this step's vote fail: all repeat it. `at_once`: they do not wait for the rest of it."""
+        """Fail this step, so that all replicas repeat it; with `at_once`, they abort it before the vote."""
         self._engine.step.report_error(e, at_once=at_once)
 
     def errored(self) -> Exception | None:
         """Return the first error of this step, if any."""
         return self._engine.errored()
 
-    # -- what a script may ask ---------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------
 
     def current_step(self) -> int:
-        """Return how many steps have been committed; with local training, how many rounds are merged."""
+        """Return the number of committed steps, or of merged rounds with LocalSGD or DiLoCo."""
         return self._engine.current_step()
 
     def batches_committed(self) -> int:
-        """Return how many batches went into the committed steps: one per contributor and step."""
+        """Return the number of batches in the committed steps, counting one per replica and step."""
         return self._engine.step.batches_committed
 
     @property
@@ -229,7 +234,8 @@ class Manager(DeprecatedManagerNames):
         """Return the names of the replica groups in the running step, in the order of their ranks.
 
         Raises:
-            FtkitError: this one is in no quorum yet; so do `num_participants` and `participating_rank`.
+            FtkitError: this replica has not joined a quorum yet. `num_participants` and `participating_rank`
+                raise it too.
         """
         self._engine.need_quorum()
         return self._engine.step.quorums.members()
@@ -248,34 +254,35 @@ class Manager(DeprecatedManagerNames):
         return self._engine.bootstrap.planned_replicas()
 
     def participating_rank(self) -> int:
-        """Return this group's place among them."""
+        """Return this replica group's rank among the groups in the running step."""
         return self._engine.participating_rank()
 
     def is_participating(self) -> bool:
-        """Say whether this group contributes: it does in every quorum it is in, since it heals at once."""
+        """Return whether this group is in a quorum; members always contribute, because they heal first."""
         return self._engine.step.rank.plan is not None
 
     def is_checkpoint_writer(self) -> bool:
-        """Say whether this rank is the one that should write checkpoints: one in each quorum."""
+        """Return whether this rank should write checkpoints, which is true for one rank in each quorum."""
         self._engine.finish_update()
         return self.settings.group_rank == 0 and self._engine.saves and not self._engine.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
-        """Say whether this group is the one that should write checkpoints, all of its ranks together.
+        """Return whether the ranks of this group should write a checkpoint together.
 
-        It holds from a committed step to the next `zero_grad`, and is the same on all of them.
+        The result is the same on all ranks of the group, and is valid from a committed step until the next
+        `zero_grad`.
         """
         self._engine.finish_update()
-        # Several ranks would hear of that one after the other, and have to write a checkpoint together.
+        # Ranks learn of an exclusion at different times, but must all give the same answer.
         return self._engine.saves and (self.settings.group_world_size > 1 or not self._engine.is_left_out())
 
     def seed(self, base: int) -> int:
-        """Seed torch, `random` and, if it is loaded, numpy, so that each rank of each group draws its own.
+        """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
 
-        The numbers follow from `base`, the `replica_id` and the rank in its group alone: equal in each run,
-        whoever else is there. Call it after the model has been built, and in a replica that starts again give
-        another `base`, or it draws the same numbers once more: `manager.seed(base + manager.start_step())`.
-        What must be equal on all replicas gets a generator of its own. Returns the seed.
+        The seed depends only on `base`, the `replica_id` and the rank within the group, so it is the same in
+        every run. Call this after the model is built. A restarted replica draws the same numbers again unless
+        `base` changes, so use `manager.seed(base + manager.start_step())`. Use a separate generator for
+        numbers that must be equal on all replicas.
         """
         name = f"{base}/{self.settings.group_rank}/{self.replica_id}".encode()
         seed = int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big") >> 1
@@ -318,14 +325,14 @@ class Manager(DeprecatedManagerNames):
             )
 
     def register_state_dict_fn(self, name: str, load: Load, save: Save) -> None:
-        """Add a part to the state that all replicas share and that a joiner receives."""
+        """Add a named part to the replicated state, which a joining replica receives from its peers."""
         self._refuse_after_join(name)
         if self._engine.peers is not None and name != "local training":
             self._engine.refuse_shared(name)
         self._engine.state.register(name, load, save)
 
     def state_dict(self) -> dict[str, int]:
-        """Return what a checkpoint needs of the manager itself."""
+        """Return the manager's own counters, for a checkpoint."""
         self._engine.finish_update()
         step = self._engine.step.current_step
         version = self._engine.step.rank.version
@@ -336,7 +343,7 @@ class Manager(DeprecatedManagerNames):
         }
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
-        """Continue from a checkpoint; before the first step."""
+        """Resume from the counters in a checkpoint; call this before the first step."""
         if self._engine.joined:
             raise FtkitError("load the manager's state before the first step")
         self._engine.step.rank.version = Version(int(state.get("epoch", 0)), int(state["step"]))
@@ -345,58 +352,57 @@ class Manager(DeprecatedManagerNames):
     # -- hooks -------------------------------------------------------------------------------------
 
     def on_commit(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` after each committed update; for logs and queues, not for what must heal.
+        """Call `fn()` or `fn(step)` after each committed update; use it for logs, not for replicated state.
 
-        Here and below `fn` is told what `current_step()` says if it has a parameter without a default.
+        In all hooks, `fn` receives `current_step()` if it has a parameter without a default.
         """
         self._engine.commits.add(fn)
 
     def on_abort(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` after each vote that failed."""
+        """Call `fn()` or `fn(step)` after each failed vote."""
         self._engine.aborts.add(fn)
 
     def on_vote(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` right before each vote; what it raises ends the script without one."""
+        """Call `fn()` or `fn(step)` just before each vote; if it raises, the vote is not cast."""
         self._engine.before_votes.add(fn)
 
     def on_heal(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` when this replica has received its peers' state, before the next step.
+        """Call `fn()` or `fn(step)` after this replica has received its peers' state, before the next step.
 
-        That is also so before the first step, where all but one take over the state of the first member.
+        This includes the start of a job, when all other replicas receive the state of the first member.
         """
         self._engine.heals.add(fn)
 
     def on_event(self, fn: Callable[[TimelineEvent], None]) -> None:
-        """Call `fn` with each event of the timeline: quorums, aborts, heals, first commits."""
+        """Call `fn` with each timeline event, such as a new quorum, an abort, a heal or a first commit."""
         self._engine.timeline.subscribers.append(fn)
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------
 
     def shutdown(self) -> None:
-        """Leave the job in order and free everything; idempotent. Also the exit of the context manager.
+        """Leave the job gracefully and free all resources; it is idempotent, and runs when the context exits.
 
-        Unless an exception is being handled, the group that writes the checkpoints says here that training
-        has finished: a replica that is started again and finds nobody any more then ends, too, instead of
-        doing everything again (setting `run_id`).
+        Unless an exception is being handled, the group that writes checkpoints records here that training has
+        finished. A replica of the same `run_id` that restarts later then exits instead of training again.
         """
         self._engine.shutdown()
 
     def __enter__(self) -> Manager:
-        """Use the manager as a context. Where the others are in a later one, the script leaves this out."""
+        """Enter the context; its body is skipped if the peers are already in a later training run."""
         self._engine.bootstrap.may_be_left_out = True
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        """Shut down. If the others are in a later training of the script, go on to that.
+        """Shut down, and continue with the script if the peers are already in a later training run.
 
         Raises:
-            GroupOver: another rank of this group has ended, which was this script's error, too.
+            GroupOver: the script failed because another rank of this group has exited.
         """
         self.shutdown()
         if isinstance(error, Exception) and isinstance(self._engine.mailbox.fatal, GroupOver):
-            raise self._engine.mailbox.fatal from None  # and not what its collectives say of that
+            raise self._engine.mailbox.fatal from None  # It is the cause of the errors from the collectives.
         return isinstance(error, Overtaken) or self._engine.has_reached_end(error)
 
 

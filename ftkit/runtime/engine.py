@@ -83,7 +83,7 @@ class Engine:
             Hooks(self.current_step) for _ in range(6)
         )
         self.committed = self.saves = False
-        """Whether the last vote was a yes, and this group should write a checkpoint of that step."""
+        """Whether the last vote succeeded, and whether this group should write a checkpoint of that step."""
         self._models: list[torch.nn.Module] = []
         self._num_buckets = 0
         self._warned_of_clipping = False
@@ -92,13 +92,13 @@ class Engine:
         self.peers: Peers | None = None
         self._merged = 0
         self._streams: list[Callable[[], bool]] = []
-        """Says of each loader whether all of its samples are in committed steps."""
-        self.dealer: object = None  # deals samples ahead in local training: what `DataLoader` asks then
+        """For each loader, a function that returns whether all of its samples are in committed steps."""
+        self.dealer: object = None  # In local training, it assigns samples to `DataLoader`.
         self.timeline = Timeline()
         self.replaces_device_group = False
-        """Whether local training replaces a process group that cannot send host tensors, or refuses it."""
+        """Whether local training replaces a group that cannot send host tensors, instead of refusing it."""
         self.state.register("ftkit", self._load_counters, self._save_counters)
-        with ExitStack() as opened:  # closes all parts again if one of them cannot be made
+        with ExitStack() as opened:  # If creating a component fails, this closes the others.
             self._open(opened, pg, transport, user_data)
             self.opened = opened.pop_all()
         atexit.register(_shut_down, weakref.ref(self), running_script())
@@ -125,7 +125,7 @@ class Engine:
         transport: Transport | None,
         user_data: dict[str, str],
     ) -> None:
-        """Make the parts, each of which knows only those before it."""
+        """Create the components in the order of their dependencies."""
         settings = self.settings
         self.mailbox = Mailbox()
         transport = transport or self._default_transport()
@@ -149,9 +149,9 @@ class Engine:
         opened.callback(quorums.progress.close)
         self.step = TrainingStep(quorums)
         self.passes = self.step.passes
-        """What is known of the running step's backward passes."""
+        """The record of the running step's forward and backward passes."""
         opened.callback(Watchdog(self.step).close)
-        opened.callback(self.step.stop)  # first: the watchdog ends what that may wait for
+        opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
 
     def default_group(self) -> ProcessGroup:
         """Return a new gloo process group."""
@@ -168,17 +168,17 @@ class Engine:
         )
 
     def _choose_group(self) -> None:
-        """Carry gradients over NCCL when they are on a GPU, unless the script has said what to take."""
+        """Use NCCL for gradients on a GPU, unless the script has passed a process group."""
         gpu = self.state.gpu() if self._chooses_group and self.peers is None else None
         if gpu is not None:
-            from ftkit.groups.nccl import ProcessGroupNCCL  # where there is no GPU nobody pays for it
+            from ftkit.groups.nccl import ProcessGroupNCCL  # Machines without a GPU skip this import.
 
             before = self.connections.data
             self.connections.data = ProcessGroupNCCL(timeout_s=self.settings.collective_timeout, device=gpu)
             before.close()
 
     def _job_token(self) -> str:
-        """The secret of the job, empty before it is joined; it changes when a wiped etcd is filled anew."""
+        """Return the job's secret, which is empty before joining and changes if etcd is wiped."""
         welcome = self.mailbox.welcome
         return "" if welcome is None else welcome.job_token
 
@@ -227,7 +227,7 @@ class Engine:
 
     def _declare_objects(self) -> None:
         """Declare the modules and optimizers among the objects, unless a wrapper has declared them."""
-        if self.peers is not None:  # in local training they differ between the replicas
+        if self.peers is not None:  # In local training, they differ between the replicas.
             return
         for name, module in self.objects.modules().items():
             reshard(module)
@@ -247,11 +247,11 @@ class Engine:
             self.start_step()
 
     def cuts_differ(self) -> bool:
-        """Say whether the groups that began the running step divide the model in different ways."""
+        """Return whether the groups that began the running step shard the model differently."""
         return self.step.cuts_differ
 
     def num_contributors(self) -> int:
-        """Return by how much gradients are to be divided; 1 when the replicas have weights in this step."""
+        """Return the divisor for gradients, which is 1 if the replicas have weights in this step."""
         return self.step.num_contributors()
 
     def reduce_bucket(
@@ -264,12 +264,13 @@ class Engine:
         codec: Codec | None = None,
         parts: Mapping[torch.Tensor, torch.Tensor] | None = None,
     ) -> Collective:
-        """Average one bucket of a backward pass; the results of all its buckets are there together.
+        """Average one bucket of a backward pass; the results of all its buckets become available together.
 
-        `restore` puts this replica's own gradients back into the buffer: with it, a step whose peer dies
-        before that moment is reduced again among the survivors instead of being repeated. `divided_by` is
-        what the buffer has been divided by already (`num_contributors()` of a moment ago, say), and `codec`
-        how it travels. `parts` are the views of each parameter's gradient, needed if `cuts_differ()`.
+        `restore` copies this replica's own gradients back into the buffer. With it, the survivors can redo
+        the all-reduce if a peer dies before the results are available, instead of repeating the step.
+        `divided_by` is the number by which the buffer is already divided, such as an earlier
+        `num_contributors()`. `codec` is the encoding for the transfer. `parts` maps each parameter to the
+        view of its gradient, and is required if `cuts_differ()`.
         """
         self.need_step()
         self._num_buckets += 1
@@ -288,7 +289,7 @@ class Engine:
         return collectives.reduce(call)
 
     def break_off_backward(self) -> None:
-        """Say that a backward pass which has sent buckets will not send the others: the step is repeated."""
+        """Fail the step, because a backward pass has sent only some of its buckets."""
         self.step.collectives.break_off()
 
     def train_locally(self, dealer: object = None) -> Peers:
@@ -299,39 +300,40 @@ class Engine:
             self.connections.data = self.default_group()
             given.close()
         if self.joined or self.peers is not None:
-            raise FtkitError("LocalSGD and DiLoCo need a manager of their own, which has made no step yet")
+            raise FtkitError("LocalSGD and DiLoCo need a manager of their own that has not made a step yet")
         self.refuse_shared(*(name for name in self.state.names if name not in ("ftkit", "user")))
         if not self.connections.data.takes_host_tensors:
             raise ConfigError(
                 f"LocalSGD and DiLoCo average in host memory, which {type(self.connections.data).__name__} "
-                "cannot send: leave out `pg`, and the manager makes a gloo group"
+                "cannot send: omit `pg`, so that the manager creates a gloo group"
             )
-        self.step.rank.drift.every = 0  # between rounds the members' models differ
+        self.step.rank.drift.every = 0  # The models differ between rounds.
         self.peers = peers = Peers(self.step, self.state, self._join_job)
         self._healer.settle, self.dealer = peers.settle, dealer
         return peers
 
     @staticmethod
     def refuse_shared(*names: str) -> None:
-        """Refuse parts of the state that replicas would share step by step."""
+        """Raise an error for state parts that would need to be synchronized in every step."""
         if names:
             raise ConfigError(
                 f"with LocalSGD and DiLoCo replicas share the global parameters only, and not {names[0]!r}: "
-                "make ftkit's DataLoader after them, and use torch's own optimizer and GradScaler"
+                "create ftkit's DataLoader after them, and use torch's own optimizer and GradScaler"
             )
 
     def refuse_in_local_training(self) -> None:
         """Raise an error if the round thread of LocalSGD or DiLoCo owns this engine."""
         if self.peers is not None:
             raise FtkitError(
-                "LocalSGD and DiLoCo speak to the other replicas from a thread of their own: an inner step "
-                "sends nothing, so the script may not begin a step of the manager or reduce a tensor"
+                "LocalSGD and DiLoCo communicate from a thread of their own, and an inner step "
+                "sends nothing, so the script must not begin a step of the manager or reduce a tensor"
             )
 
     def note_merge(self, step: int, *, saves: bool = False, healed: bool = False) -> None:
-        """Say that the round which led to `step` is in the model now: `current_step` and hooks follow.
+        """Record that the round that led to `step` is merged into the model, and run the hooks.
 
-        `saves`: this group should write a checkpoint of it. `healed`: it was received from others.
+        `saves` means that this group should write a checkpoint of it. `healed` means that the result was
+        received from peers.
         """
         self._merged, self.saves = step, saves
         if healed:
@@ -348,7 +350,7 @@ class Engine:
         self.before_votes.call()
         self.need_step()
         self.committed = self.step.vote()
-        # Now: the next quorum may begin with a group that has yet to heal.
+        # This is decided now, because rank 0 of the next quorum may be a group that has yet to heal.
         self.saves = self.committed and self.participating_rank() == 0
         if self.committed:
             return True
@@ -356,7 +358,7 @@ class Engine:
         return False
 
     def give_step_up(self, why: str) -> None:
-        """End a step that the script has left in the middle by a vote against it: all members repeat it."""
+        """Vote against a step that the script has abandoned, so that all members repeat it."""
         self.need_step()
         self.step.report_error(FtkitError(why))
         self.step.vote()
@@ -392,30 +394,30 @@ class Engine:
         """Raise an error if the job has not been joined yet."""
         if self.step.quorums.quorum is None:
             how = "call manager.join()" if self.peers is None else "enter the context of LocalSGD or DiLoCo"
-            raise FtkitError(f"who takes part is not known before the job is joined: {how} first")
+            raise FtkitError(f"the members are not known before the job is joined: {how} first")
 
     def step_members(self) -> tuple[str, ...]:
         """Return the replica groups that began the running step, in the order of their ranks.
 
-        Equal on all of them; `members()` may have become a subset when a step is salvaged.
+        The result is the same on all of them, whereas `members()` shrinks when a step is salvaged.
         """
         return self.step.begun_by
 
     def highest(self, number: int) -> int:
-        """Return the greatest number of all members; each must ask in the same place of the same step."""
+        """Return the maximum of `number` over all members, which must call this at the same point."""
         self.need_step()
         return self.step.ask(lambda votes: votes.highest([number])[0]) or 0
 
     def gather(self, number: int) -> list[int]:
-        """Return a number, not negative, from each member in the order of their ranks; asked as `highest` is.
+        """Return a non-negative number from each member, in rank order; all must call this at the same point.
 
-        The list is empty when the step is lost. If a member dies after it, the others repeat the step.
+        The list is empty if the step is lost. If a member dies afterwards, the others repeat the step.
         """
         self.need_step()
         return self.step.ask(lambda votes: told_by_each(votes, number), binds=True) or []
 
     def share(self) -> float:
-        """Return how much this replica counts in the step's averages; over all members that is 1."""
+        """Return this replica's weight in the step's averages; the weights of all members sum to 1."""
         self.need_step()
         return self.step.share()
 
@@ -426,9 +428,9 @@ class Engine:
         return 0 if plan is None else plan.replica_rank
 
     def is_left_out(self) -> bool:
-        """Say whether the others have gone on without this group, which stood still or was cut off.
+        """Return whether this group was excluded from the job while it was suspended or partitioned.
 
-        What it has is old then, until the next `zero_grad` brings the state of the others.
+        Its state is then out of date until it heals at the next step.
         """
         if self.quorum_id:
             self.mailbox.catch_up()
@@ -437,10 +439,10 @@ class Engine:
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
     ) -> None:
-        """Let the job know the model's names, shapes and dtypes, so that a different one is refused.
+        """Register the model's names, shapes and dtypes, so that a replica with another model is refused.
 
-        `any_cut`: each group may divide it over its ranks in its own way; see `cuts_differ`. `sent` tells how
-        its averages are sent, which must be the same everywhere, too.
+        With `any_cut`, each group may shard it differently; see `cuts_differ`. `sent` describes how its
+        gradients are sent, which must also be the same on all replicas.
         """
         self._models.append(module)
         self._in_models.update(module.parameters())
@@ -451,25 +453,25 @@ class Engine:
         optimizer: torch.optim.Optimizer,
         create_state: Callable[[torch.optim.Optimizer], None] | None = None,
     ) -> None:
-        """Let replicas compare what an optimizer trains and keeps; `ftkit.Optimizer` does it by itself.
+        """Include an optimizer's parameters and state in the divergence check; `ftkit.Optimizer` calls this.
 
-        `create_state` gives one without any that which it has before its first step; called before saving.
+        `create_state` creates the initial state of an optimizer that has none, and is called before saving.
         """
         self._in_optimizers.update(parameters_of(optimizer))
         self.state.declare_optimizer(optimizer, create_state)
 
     def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:
-        """Let the manager ask a loader whether anything is left to train on, and `close` it at the end."""
+        """Register a loader's functions that report the end of its data and close it at shutdown."""
         self._streams.append(has_ended)
-        found = weakref.WeakMethod(close)  # a script may make a loader for each epoch, of other data
+        found = weakref.WeakMethod(close)  # A script may create a new loader for each epoch.
         self.opened.callback(lambda: (end := found()) and end())
 
     def data_has_ended(self) -> bool:
-        """Say whether all loaders have come to their end, so that no step follows, and nobody may be left."""
+        """Return whether all loaders are exhausted, so that no step follows and the peers may have left."""
         return bool(self._streams) and all(has_ended() for has_ended in self._streams)
 
     def in_state_callback(self) -> bool:
-        """Say whether the script's `state_dict` or `load_state_dict` is being called right now."""
+        """Return whether the script's `state_dict` or `load_state_dict` is running."""
         return self.state.in_callback
 
     def _save_counters(self) -> object:
@@ -487,11 +489,11 @@ class Engine:
         self.step.batch_check.load(state.get("batch_hashes", ()))
 
     def on_quorum(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` when the first step of a quorum has begun: on all members alike."""
+        """Call `fn()` or `fn(step)` on all members when the first step of a quorum has begun."""
         self._begins.add(fn)
 
     def on_give_up(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` when a step is given up in the middle, to drop its gradients."""
+        """Call `fn()` or `fn(step)` when a step is abandoned, so that its gradients can be discarded."""
         self._give_ups.add(fn)
 
     def shutdown(self) -> None:
@@ -510,13 +512,13 @@ class Engine:
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
     def exits_at_end(self) -> bool:
-        """Say whether training has finished where the script calls `sys.exit()`: after the last sample."""
+        """Return whether a `sys.exit()` call means that training has finished, because no data is left."""
         if self.data_has_ended():
             return True
         if self.saves and not (self.closed or self.mailbox.gone):
             logger.warning(
-                "the script has ended by sys.exit(), and it is not known whether training has finished: a "
-                "replica that is started again now would do everything anew. Call manager.shutdown() before"
+                "the script has called sys.exit(), so it is not known whether training has finished. A "
+                "replica that restarts now would train from the start. Call manager.shutdown() before exiting"
             )
         return False
 
@@ -524,7 +526,7 @@ class Engine:
         """Leave the job and close all parts; `ended` means that the script has reached its end."""
         if self.closed:
             return
-        # If another one was lost since the last step, that may have been the one that would say so.
+        # A replica that was lost since the last step may have been responsible for recording the end.
         tells = self.saves or (
             self.committed and (self.errored() is not None or self.participating_rank() == 0)
         )
@@ -532,12 +534,12 @@ class Engine:
         finished = ended and tells and not self.is_left_out()
         self.closed = True
         try:
-            self.finish_step(sys.exc_info()[1])  # an update that the script applied itself may have failed
+            self.finish_step(sys.exc_info()[1])  # The script's own update may have failed.
             if self.joined and self.mailbox.fatal is None and not self.mailbox.gone:
                 self.step.close(finished=finished)
         finally:
             self.step.batch_check.stop()
-            for replica in self.passes.replicas:  # the script may train its model on without this manager
+            for replica in self.passes.replicas:  # The script may keep training without this manager.
                 replica.remove()
             self.opened.close()
 
@@ -549,7 +551,7 @@ def refuse_step_in_backward(*_: object) -> None:
 
 
 def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None:
-    """A script that ends without `shutdown` leaves in order all the same."""
+    """Leave the job gracefully when a script exits without calling `shutdown`."""
     engine = reference()
     if engine is None:
         return

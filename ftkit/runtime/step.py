@@ -1,7 +1,7 @@
-"""The step of one rank: reduce, vote, commit or repeat, on the training thread.
+"""Run the steps of one rank on the training thread: reduce, vote, and then commit or repeat.
 
-All decisions are the core's (`Rank`). `Quorums` sees to it that a step can begin; `Salvager` changes the
-members while this one computes. Other threads only say that the quorum is over.
+The pure state machine `Rank` makes all decisions. `Quorums` prepares the quorum for a step, and `Salvager`
+changes the members while this rank computes. Other threads only report that the quorum has ended.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class TrainingStep:
-    """The training thread's side of the protocol; see the module's docstring."""
+    """The training thread's side of the protocol."""
 
     def __init__(self, quorums: Quorums) -> None:
         self.quorums = quorums
@@ -45,32 +45,32 @@ class TrainingStep:
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
         self.begun_by: tuple[str, ...] = ()
-        """The members that began the running step, or the last one."""
+        """The members that began the running step, or the last step if none is running."""
         self._begun_in = 0
-        """The quorum in which that was."""
+        """The id of the quorum in which that step began."""
         self.cuts_differ = False
-        """Whether the groups that began the running step divide the model in different ways."""
+        """Whether the groups that began the running step shard the model differently."""
         self.passes = Passes()
         self.batch_check = BatchCheck()
         self.signalled = ""
-        """The signal that asks this process to leave; its handler only notes it, the watchdog acts on it."""
+        """The signal that asks this process to leave; the handler records it and the watchdog acts on it."""
         self.stays_until = 0.0
-        """Until when (monotonic clock) that waits, because this member has something to hand over first."""
+        """The monotonic time until which leaving is delayed, so that this member can hand over its work."""
         self.by_rounds = False
-        """Whether steps are the rounds of local training, which are repeated by themselves."""
+        """Whether the steps are rounds of local training, which handles its own retries."""
         self.has_ended = False
-        """Whether local training has ended here: the others make their next round without this member."""
+        """Whether local training has ended here, so that the peers run their next round without it."""
         self.batches_committed = 0
-        """How many batches went into the committed steps: one per contributor and step."""
+        """The number of batches in the committed steps, counting one per replica and step."""
         self._computing = False
         self._bound = False
-        """Whether members may compute with what they were told in this step: then it is not saved."""
+        """Whether the step depends on a value from its current members, so that it cannot be salvaged."""
         self._num_questions = 0
-        """How many `_ask_those_left` has asked since the last step began."""
+        """The number of `_ask_those_left` calls since the last step began."""
         self._is_behind = False
-        """Whether others have begun the next step: until this one does so, too, they answer nothing."""
+        """Whether the peers have begun the next step; they do not answer until this rank begins it too."""
         self._weight: float | None = None
-        """What this member's part in the averages is multiplied by, if the members weigh differently."""
+        """The factor of this member's contribution to the averages, if the members have weights."""
         self.collectives = Collectives(self._launch, self.fail, self._gate)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self._mailbox.on_abort = lambda message: self.abort(
@@ -83,7 +83,7 @@ class TrainingStep:
         """Whether a vote has allowed an update that has yet to be applied."""
         return self.rank.phase is Phase.APPLYING
 
-    # -- what other threads may call ---------------------------------------------------------------
+    # -- callable from other threads ---------------------------------------------------------------
 
     def fail(self, error: Exception, *, quorum_id: int = 0) -> None:
         """Report that a collective has failed in the quorum `quorum_id` (0: the running one)."""
@@ -92,12 +92,12 @@ class TrainingStep:
             self._salvager.wake()
 
     def abort(self, quorum_id: int, why: str, *, left_out: bool = False) -> None:
-        """A quorum (0: the running one) is over: end the work in flight.
+        """End the quorum `quorum_id` (0 means the running one) and abort the work in flight.
 
-        `left_out`: the others have gone on without this member.
+        `left_out` means that the peers have continued without this member.
         """
         news = self.quorums.fail(Aborted(why), quorum_id=quorum_id, left_out=left_out)
-        # Or it is over by an error that this member has reported, and its work still in flight.
+        # The quorum may also have ended through an error of this member while its work is still in flight.
         reported = bool(self.rank.error) and self.rank.error_is_own and self._computing
         if news or (reported and not self.collectives.failed):
             self.quorums.cut()
@@ -109,10 +109,11 @@ class TrainingStep:
         return self._computing and not (self._bound or self.by_rounds) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
-        """All averages of a backward pass are here: say whether they are there on all ranks of the group.
+        """Return whether the averages of a backward pass have arrived on all ranks of the group.
 
-        From then on nobody can save the step, so all may hand out the averages, or none does. Called by the
-        thread that has waited for the last of them, while they are `current`.
+        After this point the step cannot be salvaged, so either all ranks use the averages or none does. The
+        thread that has waited for the last average calls this; `current` returns whether the averages are
+        still valid.
         """
         if self._connections.group_votes is None:
             return True
@@ -120,20 +121,20 @@ class TrainingStep:
         with self.quorums.driving:
             if not current() or rank.phase is not Phase.COMPUTING or rank.resumes or collectives.failed:
                 return False
-            if collectives.opened:  # by an earlier backward pass of this step
+            if collectives.opened:  # An earlier backward pass of this step has passed the gate.
                 return True
             try:
                 collectives.opened = not self.quorums.agree(can_salvage=self._may_salvage())
-            except (FtkitError, SystemExit) as error:  # not into autograd: the next step raises it
+            except (FtkitError, SystemExit) as error:  # The next step raises it, outside autograd.
                 self.quorums.fail(GroupError(first_line(error)))
             if not collectives.opened and not rank.resumes:
                 collectives.fail()
-        if rank.resumes:  # the quorum is over for another rank, and all save the step
+        if rank.resumes:  # The quorum has ended for another rank, so all ranks salvage the step.
             self._salvager.wake()
         return collectives.opened
 
     def leave(self, why: str) -> None:
-        """An operator has asked this member to leave."""
+        """Leave the job at an operator's request, after any pending handover."""
         if time.monotonic() < self.stays_until:
             self.signalled = self.signalled or why
             self._mailbox.wake()
@@ -141,15 +142,15 @@ class TrainingStep:
             self.quorums.leave(why)
 
     def report_error(self, error: Exception, *, at_once: bool = False) -> None:
-        """This member itself cannot commit the step; the others hear of it `at_once`, or by its vote."""
+        """Fail the step because of a local error; peers learn of it `at_once`, or else from the vote."""
         self._salvager.wait_idle()
-        if self.started and self.collectives.failed:  # it is lost, and this quorum the next one
+        if self.started and self.collectives.failed:  # The step is lost, and a new quorum is in place.
             return
         if self.quorums.fail(error, own=True) and at_once and self._computing:
             self._salvager.wake()
 
     def waits(self) -> list[float]:
-        """Say, of each thing that waits for peers, when it last made progress (monotonic clock)."""
+        """Return, for each operation that waits for peers, the monotonic time of its last progress."""
         since = [
             self.quorums.blocked_since,
             self._connections.votes.waiting_since(),
@@ -161,7 +162,7 @@ class TrainingStep:
     # -- the step ----------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Be in a quorum, and healed, without beginning a step; costs nothing when nothing has changed."""
+        """Join a quorum and heal without beginning a step; this is free if nothing has changed."""
         if self.started:
             return
         if self.committing:
@@ -182,16 +183,16 @@ class TrainingStep:
             raise
 
     def _tell(self) -> None:
-        """What is being raised reaches the script, so that nobody has to end this process for it."""
-        if not self.by_rounds:  # else it has yet to be handed to the training thread
+        """Record that the exception reaches the script, so that the process need not be killed."""
+        if not self.by_rounds:  # In local training, it has yet to reach the training thread.
             self.told()
 
     def told(self) -> None:
-        """The training thread hears now why this process is to end."""
+        """Record that the training thread has received the reason why this process must exit."""
         self._mailbox.untold_since = None
 
     def start(self) -> bool:
-        """Start a step in the quorum that was joined, unless one has begun; say whether it is its first."""
+        """Begin a step unless one is running, and return whether it is the first step of its quorum."""
         if self.started:
             self.collectives.end_backward()
             return False
@@ -211,7 +212,7 @@ class TrainingStep:
         before, self._begun_in = self._begun_in, self.quorums.quorum.id
         self._computing = True
         self._progress.mark(StepPhase.COMPUTE)
-        if self.rank.error:  # in this very moment
+        if self.rank.error:  # The quorum has failed just now.
             self._salvager.wake()
         return self._begun_in != before
 
@@ -220,35 +221,35 @@ class TrainingStep:
         return 0 if self.quorums.quorum is None else len(self.quorums.quorum.seats)
 
     def num_contributors(self) -> int:
-        """Return by how much to divide what is averaged; 1 when the replicas have weights in this step."""
+        """Return the divisor for averages, which is 1 if the replicas have weights in this step."""
         return 1 if self._bound else max(self.num_replicas(), 1)
 
     def share(self) -> float:
-        """Return how much this member counts in the step's averages."""
+        """Return this member's weight in the step's averages."""
         return 1 / max(self.num_replicas(), 1) if self._weight is None else self._weight
 
     def _launch(self, call: Collective) -> Work | None:
         num = self.num_replicas()
-        if call.average:  # scaled before it is summed, so that a sum of reduced precision does not overflow
-            # As torch's reducer does, so that the bits are the same.
+        if call.average:  # Scaling before the sum prevents an overflow in reduced precision.
+            # torch's reducer does the same, so the results are bitwise equal.
             factor = call.divided_by / num if self._weight is None else self._weight * call.divided_by
             if factor != 1.0:
                 call.tensor.mul_(factor)
         if not (call.parts or self._connections.speaks):
-            call.tensor.zero_()  # what the script itself reduces is that of each group's first rank then
+            call.tensor.zero_()  # Only each group's first rank contributes to the script's own reductions.
         if num == 1:
             return None
         return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts, is_bucket=call.held)
 
     def ask(self, question: Callable[[BallotBox], T], *, binds: bool = False) -> T | None:
-        """Ask all members something, who all ask in this moment; None if a step is lost, or is so by that.
+        """Run a small collective that all members call at the same point; return None if the step is lost.
 
-        With an answer that `binds` each goes on to compute, so the step is not saved when one of them dies.
-        Between two steps these are the members of the last one, also when others are about to join.
+        If the answer `binds`, the members compute with it, so the step cannot be salvaged when one of them
+        dies. Between steps, the members are those of the last step, even if other replicas are about to join.
         """
         self._salvager.wait_idle()
-        before, self._bound = self._bound, True  # if it fails, some may have had the answer
-        self._salvager.wait_idle()  # it may have begun right before
+        before, self._bound = self._bound, True  # If it fails, some members may have the answer.
+        self._salvager.wait_idle()  # The salvager may have started just before.
         if self.started and (self.rank.error or self.collectives.failed):
             return None
         self._connections.votes.reduced = self.collectives.num_begun if self.started else 0
@@ -261,9 +262,9 @@ class TrainingStep:
         return answer
 
     def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
-        """Ask all members between two steps, and again if one is lost: those who are left hear the same.
+        """Run a small collective between steps, and retry it among the survivors if a member is lost.
 
-        All ranks of each group ask. None: nobody answers, since others are at their next step by now.
+        All ranks of each group must call this. Return None if the peers have already begun their next step.
         """
         self._num_questions += 1
         while not self._is_behind:
@@ -280,11 +281,11 @@ class TrainingStep:
         return None
 
     def _agree(self, words: list[int]) -> list[int]:
-        """Return the greatest of each number over the ranks of this group."""
+        """Return the elementwise maximum over the ranks of this group."""
         return self._in_group(lambda: self._connections.agree(words))
 
     def _in_group(self, ask: Callable[[], T]) -> T:
-        """Return what the ranks of this group answer; if one has ended, so do all."""
+        """Run a collective within this group; if one of its ranks has exited, all of them exit."""
         try:
             return ask()
         except GroupError as error:
@@ -292,10 +293,10 @@ class TrainingStep:
                 self.quorums.end_with_group(error)
             finally:
                 self._tell()
-            raise  # which that always does
+            raise  # This is not reached, because `end_with_group` always raises.
 
     def set_weight(self, weight: float) -> None:
-        """Enter the step's averages with this weight; every member must call this in the same step.
+        """Set this member's weight in the step's averages; every member must call this in the same step.
 
         Raises:
             FtkitError: the weight is negative or not finite, or all weights are zero.
@@ -310,10 +311,10 @@ class TrainingStep:
             self._weight = weight / total
 
     def average(self, metrics: Mapping[str, float], weight: float, *, by_all_ranks: bool) -> dict[str, float]:
-        """Average numbers over the members; return them as they are if that fails, or others are named."""
+        """Average numbers over the members; return them unchanged if that fails or the names differ."""
         names = sorted(metrics)
         tag = float(crc32("\n".join(names).encode()))
-        # Who has seen no samples may well have no number for them.
+        # A replica without samples may report NaN.
         values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
         limit = None if self.started else self.quorums.settings.heal_timeout
         is_between_steps = by_all_ranks and not (self.started or self.committing)
@@ -321,12 +322,14 @@ class TrainingStep:
         totals = ask(lambda votes: votes.totals(values, timeout_s=limit))
         if totals is None:
             if not self.started:
-                logger.warning("the others do not average %s now: these are this replica's own", names)
+                logger.warning(
+                    "the peers are not averaging %s now, so the result is this replica's own", names
+                )
             return dict(metrics)
         if is_between_steps:
             totals = self._in_group(partial(self._connections.total_in_group, totals))
         if totals[1] != tag * totals[0]:
-            logger.warning("the replicas average different metrics; here: %s", ", ".join(names))
+            logger.warning("the replicas average different metrics; this replica has %s", ", ".join(names))
             return dict(metrics)
         sums = dict(zip(names, totals[3:], strict=True))
         return {name: sums[name] / totals[2] if totals[2] else math.nan for name in metrics}
@@ -334,13 +337,13 @@ class TrainingStep:
     # -- the vote ----------------------------------------------------------------------------------
 
     def vote(self) -> bool:
-        """End the step; True when every member of the quorum commits it. The update is then due."""
+        """End the step and return whether it is committed, in which case the update must be applied."""
         self._progress.mark(StepPhase.VOTING)
         self._end_reductions()
         self.started = False
         self.rank.loop.end(self.passes.turns.following)
         committed = False
-        if self.rank.phase is Phase.COMPUTING:  # else the step could not be saved
+        if self.rank.phase is Phase.COMPUTING:  # Otherwise salvaging the step has failed.
             reduced = self._cast()
             committed = self.rank.conclude(self._agree(self.rank.count(reduced and reduced[:-SLOTS])))
             if committed and reduced:
@@ -356,7 +359,7 @@ class TrainingStep:
         return 0 if self.rank.plan is None else self.rank.plan.replica_rank
 
     def _end_reductions(self) -> None:
-        """Wait until all averages are there, on all ranks of the group, or the step is lost."""
+        """Wait until all averages have arrived on all ranks of the group, or the step is lost."""
         while True:
             self.collectives.drain()
             self._salvager.wait_idle()
@@ -369,10 +372,10 @@ class TrainingStep:
         self._salvager.wait_idle()
 
     def _cast(self) -> list[int] | None:
-        """Vote with the peers; None when there was no vote, or it failed."""
+        """Exchange ballots with the peers; return None if no vote took place or the exchange failed."""
         rank = self.rank
         if rank.error or self.collectives.failed:
-            self.quorums.cut()  # the others may be stuck in a collective
+            self.quorums.cut()  # The peers may be blocked in a collective.
             return None
         fence = self.quorums.fence()
         try:
@@ -386,14 +389,14 @@ class TrainingStep:
             self.quorums.fail(error)
             self.quorums.cut()
             return None
-        fence = fence or self.quorums.fence()  # I3: it may have been replaced while it waited for the answer
+        fence = fence or self.quorums.fence()  # I3: this member may have been replaced during the vote.
         if fence is not None:
             self.quorums.fail(FtkitError(fence))
             return None
         return reduced
 
     def finish(self, error: BaseException | None = None) -> None:
-        """The update that the vote allowed has been applied, or has failed half way."""
+        """Record that the committed update was applied, or that it failed partway with `error`."""
         if not self.committing:
             return
         if error is not None:
@@ -406,29 +409,29 @@ class TrainingStep:
         self._progress.committed(self.rank.version)
 
     def count_batches(self) -> None:
-        """One more step was committed."""
+        """Add the batches of a committed step to the count."""
         self.batches_committed += self.num_replicas()
 
     @property
     def current_step(self) -> int:
-        """Steps committed so far, counting one whose update is being applied."""
+        """The number of committed steps, including one whose update is being applied."""
         return max(self.rank.version.step, 0) + int(self.committing)
 
-    # -- the end ------------------------------------------------------------------------------------
+    # -- shutdown -----------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """End the thread of this; idempotent."""
+        """Stop the salvager's thread; this is idempotent."""
         self._computing = False
         self._salvager.close()
 
     def close(self, *, finished: bool) -> None:
-        """End the last quorum: see that the others have read the last vote, then say goodbye."""
+        """Wait until the peers have read the last vote, and then leave the job."""
         if self.committing:
             self.finish()
         self.stop()
         if not self.started and self.rank.quorum is not None and not self.rank.error:
-            # Had a step begun, the others would wait for our gradients, and not answer.
+            # If a step had begun, the peers would wait for gradients and would not answer.
             with suppress(GroupError):
-                self._connections.votes.reduced = ALL  # who is in a step knows soon that this one leaves
+                self._connections.votes.reduced = ALL  # Peers within a step then notice the exit quickly.
                 self._connections.votes.highest([0], timeout_s=LAST_WORD_S)
         self.quorums.say_goodbye(finished=finished)

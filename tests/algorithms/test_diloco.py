@@ -166,7 +166,7 @@ def test_a_group_that_carries_device_tensors_only_is_refused(replicas: Replicas)
 
     def fn(manager: ftkit.Manager, i: int) -> None:
         model = nn.Linear(1, 1)
-        with pytest.raises(ConfigError, match="leave out `pg`"):
+        with pytest.raises(ConfigError, match="omit `pg`"):
             ftkit.LocalSGD(manager, model, torch.optim.SGD(model.parameters(), lr=1.0), 2)
 
     replicas(1, fn, pg=OnDevice())
@@ -425,7 +425,7 @@ def test_what_replicas_share_step_by_step_is_refused(replicas: Replicas, loads: 
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         if loads:
             ftkit.DataLoader(manager, list(range(10)))
-            with pytest.raises(ConfigError, match="'data': make ftkit's DataLoader after"):
+            with pytest.raises(ConfigError, match="'data': create ftkit's DataLoader after"):
                 ftkit.DiLoCo(manager, model, optimizer)
         else:
             ftkit.DiLoCo(manager, model, optimizer)

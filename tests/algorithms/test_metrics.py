@@ -41,7 +41,7 @@ def test_replicas_that_are_at_different_places_are_told(
 ) -> None:
     """Else one would take a loss for an accuracy."""
     assert replicas(2, lambda manager, i: manager.average_metrics({f"m{i}": i})) == [{"m0": 0.0}, {"m1": 1.0}]
-    assert "different metrics; here: m1" in caplog.text
+    assert "different metrics; this replica has m1" in caplog.text
 
 
 @pytest.mark.parametrize("first_asks", [True, False])
@@ -68,7 +68,7 @@ def test_loops_that_have_parted_do_not_stall(
 
     first, second = replicas(2, run, timeout=3 * DEADLINE_S)
     assert first == second
-    assert "these are this replica's own" in caplog.text
+    assert "the result is this replica's own" in caplog.text
     assert "let them follow from the shared state" in caplog.text
 
 

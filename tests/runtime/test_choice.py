@@ -56,7 +56,7 @@ def test_gradients_on_a_gpu_travel_over_nccl_and_others_are_refused(
     engine_of(manager).declare_model(on_a_gpu())
     with nccl_stand_in.a_gpu():
         manager.start_step()
-    with pytest.raises(ConfigError, match="ProcessGroupNCCL reduces what is on a GPU only"):
+    with pytest.raises(ConfigError, match="ProcessGroupNCCL reduces tensors on a GPU only"):
         manager.allreduce(torch.ones(1))
 
 

@@ -75,7 +75,7 @@ def test_a_script_that_ends_without_shutdown_has_finished_if_it_comes_to_its_end
     c.train_with(WITHOUT_SHUTDOWN.format(loads=loads) + last)
     group = c.start("trainer-0")
     c.wait(lambda: not group.alive, "the script to end")
-    assert ("ended by sys.exit()" in group.stderr()) == (ends is None), group.stderr()
+    assert ("called sys.exit()" in group.stderr()) == (ends is None), group.stderr()
     with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
         assert (etcd.get(f"/ftkit/{job}/finished") is not None) == bool(ends)
 
