@@ -17,6 +17,7 @@ from ftkit.errors import ConfigError, FtkitError, GroupError, Left
 from ftkit.local import round_thread
 from ftkit.local.handover import State
 from ftkit.manager import engine_of
+from ftkit.runtime.batch_check import SLOTS
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 from tests.algorithms.local_reference import Parts, train
 
@@ -28,7 +29,7 @@ def lose_next_vote(manager: ftkit.Manager) -> None:
 
     def lose(values: list[int], **options: object) -> list[int]:
         found = highest(values, **options)
-        if len(values) == 11:  # the vote itself
+        if len(values) == 11 + SLOTS:  # the vote itself
             votes.highest = highest
             raise GroupError("the answer is lost")
         return found
