@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable, Mapping, Sequence, Set
+from copy import deepcopy
 from typing import NamedTuple
 
 import torch
@@ -101,6 +102,31 @@ class Backup:
                 tensor.data = copy
             elif not tensor.equal(copy):
                 overwrite([tensor], [copy])
+
+
+class ExtraStates:
+    """Copies of what modules return from `get_extra_state`, from before the first forward pass of a step."""
+
+    def __init__(self, modules: Iterable[nn.Module]) -> None:
+        self._modules = [
+            module
+            for module in modules
+            if type(module).get_extra_state is not nn.Module.get_extra_state
+            and type(module).set_extra_state is not nn.Module.set_extra_state
+        ]
+        self._step = 0
+        self._copies: dict[nn.Module, object] = {}
+
+    def save(self, step: int) -> None:
+        """Copy the states, once in each step."""
+        if self._modules and step != self._step:
+            self._step, self._copies = step, {m: deepcopy(m.get_extra_state()) for m in self._modules}
+
+    def restore(self, step: int) -> None:
+        """Put the states back if they were saved in this step."""
+        copies, self._copies = self._copies, {}
+        for module, state in copies.items() if step == self._step else ():
+            module.set_extra_state(state)
 
 
 def overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:

@@ -13,7 +13,7 @@ bucket. A joining replica receives the result of the last review with the rest o
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate
@@ -23,7 +23,7 @@ import torch
 import xxhash
 from torch import nn
 
-from ftkit.algorithms.buffer_table import Backup, BufferTable, Mark, Slot, overwrite
+from ftkit.algorithms.buffer_table import Backup, BufferTable, ExtraStates, Mark, Slot, overwrite
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
 from ftkit.manager import Manager, engine_of
@@ -75,6 +75,7 @@ class Buffers:
         self._manager, self._engine = manager, engine_of(manager)
         self.broadcasts, self._has_bucket_flag = broadcasts, has_bucket_flag
         self._table = BufferTable((), frozenset())
+        self._extra_states = ExtraStates(())
         self._device = torch.device("cpu")
         self._known = self._before = _Knowledge(is_active=False)
         self._step = 0
@@ -87,11 +88,10 @@ class Buffers:
         self._message: _Message | None = None
         self._mismatched: set[str] = set()
 
-    def follow(
-        self, modules: Iterable[tuple[str, nn.Module]], ignored: Set[str], device: torch.device
-    ) -> None:
+    def follow(self, modules: Mapping[str, nn.Module], ignored: Set[str], device: torch.device) -> None:
         """Handle the buffers of these named modules; `device` is where messages are built."""
-        self._table, self._device = BufferTable(modules, ignored), device
+        self._table, self._device = BufferTable(modules.items(), ignored), device
+        self._extra_states = ExtraStates(modules.values())
         if not self._step and not self._known.age:
             self._known = replace(self._known, is_active=self._table.has_any())
 
@@ -114,6 +114,7 @@ class Buffers:
     def before_forward(self, *, accumulates: bool) -> None:
         """Broadcast the buffers if that is due; a pass that `accumulates` makes the next one skip it."""
         is_due, self.is_due = self.is_due, not accumulates
+        self._extra_states.save(self._engine.passes.step)
         if not self._known.is_active:
             return
         self._enter_step()
@@ -171,6 +172,7 @@ class Buffers:
     def roll_back(self) -> None:
         """Restore the buffers, and what is known about them, after a failed step."""
         self.is_due, self._message = True, None  # an aborted collective may still write to the message
+        self._extra_states.restore(self._engine.passes.step)
         if self._step != self._engine.passes.step:
             return
         self._failed_guesses += self._has_guessed

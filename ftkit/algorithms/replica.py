@@ -260,7 +260,7 @@ class Replica:
         self._see_what_is_trained()
         for parameter in model.names.keys() - model.averaged.keys():
             self._engine.state.divergence.excuse(parameter)
-        self.buffers.follow(model.modules.items(), model.ignored, model.device)
+        self.buffers.follow(model.modules, model.ignored, model.device)
         if not model.is_sharded:
             self._writes.follow(model.averaged, model.modules.values())
         for module in self._modules:
