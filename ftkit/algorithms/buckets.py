@@ -1,7 +1,7 @@
-"""Decide which gradients travel together, and in which order.
+"""Decide which gradients are reduced together, and in which order.
 
-Pure, and a function of the model alone: a replica that joins late must cut its gradients exactly as those
-that have been training for days, so nothing measured at run time may have a say in it.
+The plan is a pure function of the model. A replica that joins late must build the same buckets as replicas
+that have trained for days, so no measurement at run time may influence it.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 BUCKET_BYTES = 25 * 2**20
-"""torch's default."""
+"""The default bucket size, as in torch."""
 
 FIRST_BUCKET_BYTES = 2**20
-"""The first bucket is small, so that communication begins early; torch's default too."""
+"""The first bucket is small, so that communication begins early. This is also torch's default."""
 
 
 def plan_buckets(
@@ -22,11 +22,11 @@ def plan_buckets(
     cap: int = BUCKET_BYTES,
     first_cap: int = FIRST_BUCKET_BYTES,
 ) -> list[list[int]]:
-    """Cut parameters 0, 1, … of `sizes` bytes into buckets of one kind each; return their indices.
+    """Group parameters of `sizes` bytes into buckets of one kind each, and return their indices.
 
-    Gradients are expected to arrive last parameter first. A bucket is a run of neighbours among the
-    parameters of its kind (dtype and device) and is closed once it holds `cap` bytes; the buckets come in
-    the order in which they should be complete.
+    Gradients are expected to arrive in reverse order. A bucket holds consecutive parameters of one kind
+    (dtype and device), and is closed once it holds `cap` bytes. The buckets are returned in the order in
+    which they are expected to be complete.
     """
     closed: list[list[int]] = []
     opened: dict[Hashable, list[int]] = {}

@@ -1,7 +1,8 @@
-"""Gather the rows of all replicas, for a loss that compares each sample with those of everybody.
+"""Gather the rows of all replicas, for a loss that compares each sample with all others.
 
-The gradient goes back to where a row came from. So a rank waits for other groups within a backward pass, as
-nowhere else (H1): all replicas gather at the same places, and no step that gathers is saved.
+The gradient of each row flows back to the replica that it came from. A rank therefore waits for other groups
+inside the backward pass, which is an exception to H1. All replicas must gather at the same places, and a step
+that gathers is repeated if a replica dies.
 """
 
 from __future__ import annotations
@@ -18,39 +19,39 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, engine_of
 
 _KIND_BITS = 32
-"""Members tell each other as one number how many rows they have and, in its lowest bits, of what kind."""
+"""Members exchange one integer: their number of rows, with a hash of dtype and shape in these low bits."""
 
 
 class Gathered(NamedTuple):
-    """The rows of all replicas, equal on all of them."""
+    """The rows of all replicas; every replica gets the same rows."""
 
     rows: torch.Tensor
     own: slice
-    """Which of them are this rank's."""
+    """The range of this rank's own rows."""
 
 
 def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = None) -> Gathered:
-    """Return the rows of `x`, along its first dimension, of all replicas: in one order on all of them.
+    """Concatenate `x` of all replicas along the first dimension, in the same order on every replica.
 
         images, own = ftkit.all_gather(manager, images)
         texts, _ = ftkit.all_gather(manager, texts)
         loss = cross_entropy(scale * images @ texts.T, torch.arange(len(images)))
 
-    All replicas call it at the same places of a step; they may have unequal numbers of rows. What is trained
-    on is the average of their losses, and its gradients are exact: so each may compute the loss of the whole
-    batch, as above, or that of its own part, `images[own]` against all `texts`. A rank whose batch has no
-    sample that counts, at the end of the data, adds no rows. When a member is lost, the others get rows
-    of their own in place of all, and the step is repeated.
+    All replicas must call this at the same places of a step. They may have different numbers of rows.
+    Training minimizes the average of the replicas' losses, with exact gradients. Each replica may therefore
+    compute the loss of the whole batch, as above, or only of its own part: `images[own]` against all `texts`.
+    At the end of the data, a rank whose batch is only a filler adds no rows. If a member dies, each survivor
+    gets copies of its own rows as the result, and the step is repeated.
 
     Args:
         manager: the manager of this rank.
         x: the rows of this rank, of any dtype.
-        mesh: those ranks of this replica group that have other samples, as for `ftkit.DataLoader`. Without
-            it a rank gathers from its counterparts in the other groups only.
+        mesh: the ranks of this replica group that have different samples, as for `ftkit.DataLoader`. Without
+            it, a rank gathers only from its counterparts in the other groups.
 
     Raises:
-        ConfigError: the replica groups divide the model in different ways, as those of different sizes do.
-        FtkitError: the replicas gather different things: another dtype, or rows of another shape.
+        ConfigError: the replica groups shard the model differently, as groups of different sizes do.
+        FtkitError: the replicas pass different dtypes, or rows of different shapes.
     """
     engine = engine_of(manager)
     counts = engine.share() > 0 and not engine.passes.stands_in
@@ -63,14 +64,15 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
     told = engine.gather(len(found.rows) << _KIND_BITS | kind)
     if any(number % 2**_KIND_BITS != kind for number in told):
         raise FtkitError(
-            f"the replicas gather different things; here {x.dtype}, in rows of shape {tuple(x.shape[1:])}"
+            "all_gather needs the same dtype and row shape on all replicas; this replica has "
+            f"{x.dtype} and rows of shape {tuple(x.shape[1:])}"
         )
 
     def average(grads: torch.Tensor) -> None:
         by_script = engine.passes.by_script
         manager.allreduce(grads).wait()
-        engine.passes.reset_averaged(by_script)  # those of the parameters are still to come
-        grads.div_(engine.share())  # by which the average multiplies what comes of them
+        engine.passes.reset_averaged(by_script)  # the parameters' gradients have yet to be averaged
+        grads.div_(engine.share())  # averaging the parameters' gradients applies this weight again
 
     if len(told) > 1:
         lengths, place = [number >> _KIND_BITS for number in told], manager.participating_rank()
@@ -83,9 +85,10 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
 
 
 def _stand_in(found: Gathered, num_rows: int, start: int) -> Gathered:
-    """Return own rows in place of all others; as many as were gathered before in a step that is lost now.
+    """Repeat this rank's rows to fill the size of the previous result, in a step that has failed.
 
-    Else a script that compares both would fail, and its process end for the loss of another one.
+    Otherwise a script that combines two results would raise a shape error, and one replica's death would end
+    the others.
     """
     if not num_rows:
         return found
@@ -109,26 +112,26 @@ def _gather_in_group(x: torch.Tensor, mesh: DeviceMesh) -> Gathered:
 
 
 def _collect(x: torch.Tensor, lengths: Sequence[int], place: int) -> tuple[torch.Tensor, int]:
-    """Return the own rows among zeros in place of all others, and where they begin."""
+    """Return this rank's rows, padded with zeros for all other rows, and their offset."""
     rows, start = x.new_zeros(sum(lengths), *x.shape[1:]), sum(lengths[:place])
     rows[start : start + len(x)] = x.detach()
     return rows, start
 
 
 def _bytes(rows: torch.Tensor) -> torch.Tensor:
-    """Return a tensor as bytes: where all but one have zeros, their sums are that one's bits."""
+    """View a tensor as bytes; if all ranks but one send zeros, the sum has exactly that rank's bits."""
     return rows.view(-1).view(torch.uint8)
 
 
 def _attach(
     rows: torch.Tensor, x: torch.Tensor, start: int, add: Callable[[torch.Tensor], None]
 ) -> torch.Tensor:
-    """Let the gradients of the own rows flow back into `x`, after `add` has summed up those of all ranks."""
+    """Let the gradients of this rank's rows flow back into `x`, after `add` sums them over all ranks."""
     if not (x.requires_grad and torch.is_grad_enabled()):
         return rows
 
     def sum_up(grad: torch.Tensor) -> torch.Tensor:
-        wide = torch.promote_types(grad.dtype, torch.float32)  # under autocast a gradient may have 8 bits
+        wide = torch.promote_types(grad.dtype, torch.float32)  # bfloat16 has only 8 bits of precision
         total = grad.detach().to(wide, copy=True, memory_format=torch.contiguous_format)
         add(total)
         return total.to(grad.dtype)

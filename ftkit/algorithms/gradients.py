@@ -1,7 +1,7 @@
-"""Put gradients into flat buckets, and averages back: of plain parameters and of a rank's shards alike.
+"""Copy gradients into flat buckets and copy the averages back, for plain parameters and for shards.
 
-`Parameter.grad` holds this group's own gradients until the averages are there, so that these can be reduced
-again, or kept when the step is lost. It knows no hooks.
+`Parameter.grad` keeps this group's own gradients until all averages have arrived. They can therefore be
+reduced again after a peer dies, and they remain in place if the step fails. This module installs no hooks.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from ftkit.runtime.collectives import Collective
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the part of a tensor that lies on this rank."""
+    """Return the part of a tensor that is stored on this rank."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def _is_part(parameter: torch.Tensor, grad: torch.Tensor) -> bool:
-    """Say whether a plain gradient lies in a larger buffer, such as one by which a script reads or clips all.
+    """Return True if a plain gradient is a view of a larger buffer, which the script may read or clip.
 
-    What FSDP2 has reduced lies in one, too, but nobody looks at that.
+    Gradients that FSDP2 has reduced are views too, but no other code uses their buffer.
     """
     return not isinstance(parameter, DTensor) and grad.untyped_storage().nbytes() > grad.nbytes
 
@@ -40,12 +40,12 @@ def _sum_dtype(parameter: torch.Tensor, dtype: torch.dtype | None) -> torch.dtyp
 
 
 def _not_recorded() -> AbstractContextManager[object]:
-    """Keep autograd out; within most backward passes it is, and `no_grad` would only take its time."""
+    """Return a context that disables autograd; most backward passes need none, which saves time."""
     return torch.no_grad() if torch.is_grad_enabled() else nullcontext()
 
 
 class Bucket:
-    """Gradients that travel together; it has memory during a backward pass only, unless it is small."""
+    """Gradients that are reduced together. Unless it is small, a bucket has memory only during a pass."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Bucket:
         is_first: bool = True,
         has_flag: bool = False,
     ) -> None:
-        """`dtype` is that of the sums; of many small buckets only the first keeps its memory."""
+        """Plan the bucket; `dtype` is the dtype of the sums. Only a small first bucket keeps its memory."""
         self.parameters = parameters
         self.has_flag = has_flag
         """Whether one extra element tells all replicas that any of them has set `flag`."""
@@ -65,11 +65,11 @@ class Bucket:
         self.copied_late = any(
             isinstance(p, DTensor) and p.device.type != p.device_mesh.device_type for p in parameters
         )
-        """Whether FSDP2 copies gradients to the CPU; they are whole at the end of a backward pass only."""
+        """Whether FSDP2 copies the gradients to the CPU, so that they are complete only after the pass."""
         self._layout: list[tuple[torch.Size, tuple[int, ...], int]] = []
         self._size = 0
         for parameter in parameters:
-            # As the parameter lies in memory, so that copies run over both in one direction.
+            # Use the parameter's memory layout, so that copies read and write sequentially.
             own = local(parameter.detach())
             packed = torch.empty_like(torch.empty_strided(own.shape, own.stride(), device="meta"))
             self._layout.append((packed.size(), packed.stride(), self._size))
@@ -77,15 +77,15 @@ class Bucket:
         self._size += has_flag
         self.nbytes = self._size * dtype.itemsize
         self._keeps_memory = is_first and self.nbytes <= FIRST_BUCKET_BYTES and self._device.type == "cpu"
-        """Since it takes less time to copy a little than to get memory anew."""
+        """Whether the memory is kept between passes, because a small copy is faster than an allocation."""
         self._flat = torch.empty(0)
         self._is_free = False
-        """Whether that memory was kept, and nothing that was begun on it is under way."""
+        """Whether the memory was kept and no collective is using it."""
         self.views: list[torch.Tensor] = []
-        """Of each parameter's gradient, while there is memory."""
+        """Each parameter's slice of the bucket, while the bucket has memory."""
 
     def fill(self, divisor: int = 1) -> torch.Tensor:
-        """Collect this group's own gradients, divided by a number, and zeros where there is none."""
+        """Copy in this group's gradients, divided by `divisor`; a missing gradient becomes zeros."""
         if not self._is_free:
             self._flat = flat = torch.empty(self._size, dtype=self._dtype, device=self._device)
             self.views = [flat.as_strided(size, stride, offset) for size, stride, offset in self._layout]
@@ -94,8 +94,8 @@ class Bucket:
             grad = parameter.grad
             if isinstance(grad, DTensor) and isinstance(parameter, DTensor):
                 if grad.placements != parameter.placements:
-                    # Tensor parallelism leaves sums that its ranks have yet to add up. They do so here, in
-                    # one order, and not in `refill`, which a rank may have to do alone.
+                    # Tensor parallelism leaves partial sums. Its ranks reduce them here, in the same order,
+                    # and not in `refill`, which a rank may have to call alone.
                     parameter.grad = grad.redistribute(placements=parameter.placements)
             elif grad is None:
                 continue
@@ -111,7 +111,7 @@ class Bucket:
         return self.has_flag and bool(self._flat[-1])
 
     def refill(self) -> None:
-        """Put the own gradients back in place of half an average."""
+        """Overwrite a partial reduction with this group's own gradients."""
         self._copy(1)
 
     def _copy(self, divisor: int) -> None:
@@ -135,14 +135,15 @@ class Bucket:
                 self._flat[-1] = float(self.flag)
 
     def hand_out(self, *, copies: bool = True) -> None:
-        """Make the averages the parameters' gradients: copy them, or let these lie where the averages are.
+        """Make the averages the parameters' gradients, as copies or as views of the bucket.
 
-        Where somebody else keeps the memory of the gradients, such as torch's DDP, they must be copied.
+        Pass `copies=True` if other code, such as torch's DDP, owns the memory of the gradients.
         """
         into, averages, copies = [], [], copies or self._keeps_memory
         with _not_recorded():
             for parameter, view in zip(self.parameters, self.views, strict=True):
-                if not parameter.requires_grad:  # frozen meanwhile; a gradient would let it decay
+                # Frozen since the pass began; a gradient would cause weight decay.
+                if not parameter.requires_grad:
                     continue
                 if parameter.grad is None:
                     parameter.grad = torch.empty_like(parameter)
@@ -156,12 +157,12 @@ class Bucket:
             copy_all(into, averages)
 
     def free(self, *, is_lost: bool) -> None:
-        """Give the memory back, or keep it; not if the step `is_lost`: then it may still be written to."""
+        """Release the memory or keep it for reuse; after a failed step, a collective may still use it."""
         self._is_free = self._keeps_memory and not is_lost
         if self._is_free:
             return
         if self.views and self._device.type == "cuda":
-            # It belongs to the stream that filled it; this one may still copy from it.
+            # The memory belongs to the stream that filled it, but the current stream may still read it.
             self.views[0].record_stream(torch.cuda.current_stream(self._device))
         self.views, self._flat = [], torch.empty(0)
 
@@ -174,10 +175,10 @@ def cut_buckets(
     by_whole: bool = False,
     has_flag: bool = False,
 ) -> list[Bucket]:
-    """Decide which parameters' gradients travel together; `dtype` is that of the sums, if not their own.
+    """Group parameters into buckets; `dtype` is the dtype of the sums, by default each parameter's own.
 
-    `by_whole`: that does not depend on how much of them lies on this rank. `has_flag`: the last bucket
-    carries a flag.
+    With `by_whole`, the grouping does not depend on the size of this rank's shards. With `has_flag`, the last
+    bucket carries a flag.
     """
     dtypes = [_sum_dtype(p, dtype) for p in parameters]
     cut = plan_buckets(
@@ -200,7 +201,7 @@ def cut_buckets(
 
 
 def send(manager: Manager, buckets: list[Bucket], codec: Codec | None = None) -> list[Collective]:
-    """Fill all buckets with the gradients as they are now, and begin to average them."""
+    """Fill all buckets with the current gradients, and start averaging them."""
     engine = engine_of(manager)
     return [engine.reduce_bucket(b.fill(), b.refill, b is buckets[-1], codec=codec) for b in buckets]
 
@@ -228,12 +229,12 @@ def hand_out(
 
 
 def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torch.Tensor]) -> None:
-    """Average what the gradients are now over the replicas, between the last backward pass and the update.
+    """Average the current gradients over the replicas, between the last backward pass and the update.
 
-    For loops that belong to somebody else, whose model can be neither wrapped nor given hooks. The others,
-    `DistributedDataParallel` and `replicate`, average while the backward pass goes on. All replicas give the
-    same parameters; who has no gradient for one enters with zeros. When the step is lost the gradients stay
-    as they are, and the vote will say so.
+    Use this in a third-party training loop whose model cannot be wrapped or given hooks.
+    `DistributedDataParallel` and `replicate` are faster, because they average during the backward pass. All
+    replicas must pass the same parameters. A replica that has no gradient for a parameter contributes zeros.
+    If the step fails, the gradients stay unchanged and the vote rejects the step.
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
     engine, trained = engine_of(manager), list(dict.fromkeys(p for p in given if p.requires_grad))

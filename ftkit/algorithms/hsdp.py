@@ -1,4 +1,4 @@
-"""The one call for a model that is divided over the ranks of its group, or is to be; `Replica` averages."""
+"""Provide `replicate` and `fully_shard`, which set up a `Replica` for a possibly sharded model."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ def replicate(
     bucket_bytes: int = BUCKET_BYTES,
     **ddp_options: Any,
 ) -> Replica:
-    """Have each backward pass average the gradients over the replica groups before it returns.
+    """Make each backward pass average the gradients over the replica groups before it returns.
 
-    Inside of its group the model may be parallelized in any way that leaves plain parameters or DTensors:
-    `fully_shard`, `parallelize_module`, the stages of a pipeline (give a list of those on this rank); call
-    this afterwards. What the loss of one group does not depend on takes part with zeros. When a step is lost,
-    `.grad` keeps this group's own gradients.
+    Within its group, the model may be parallelized in any way that leaves plain parameters or DTensors: with
+    `fully_shard`, with `parallelize_module`, or as pipeline stages. Call this function afterwards. A
+    parameter that one group's loss does not depend on contributes zeros. If a step fails, `.grad` keeps this
+    group's own gradients.
 
-    A module's forward starts the step, and so does a pipeline's schedule, which averages at its end. FSDP2's
-    `set_requires_all_reduce(False)` and `set_requires_gradient_sync(False)` accumulate, as `no_sync()` does.
-    Activation checkpointing must be the non-reentrant one (`use_reentrant=False`).
+    The module's forward pass starts the step. A pipeline schedule also starts it, and averages when it ends.
+    FSDP2's `set_requires_all_reduce(False)` and `set_requires_gradient_sync(False)` accumulate gradients, as
+    `no_sync()` does. Activation checkpointing must be non-reentrant (`use_reentrant=False`).
 
     Args:
         manager: the manager of this rank.
-        module: the model, or a list of a pipeline's stages.
-        reduce_dtype: of the sums over the groups, if not that of the parameters.
-        bucket_bytes: how much travels together.
+        module: the model, or a list of this rank's pipeline stages.
+        reduce_dtype: the dtype in which gradients are summed over the groups; by default the parameters' own.
+        bucket_bytes: the size of a gradient bucket.
         ddp_options: keyword arguments of torch's DDP, such as `broadcast_buffers` or
             `find_unused_parameters`; see docs/options.md.
 
     Raises:
-        ConfigError: a model that cannot be averaged.
+        ConfigError: the model or an option is not supported.
     """
     modules = [module] if isinstance(module, nn.Module) else list(module)
     options = DDPOptions.parse(ddp_options)
@@ -59,13 +59,13 @@ def replicate(
     for part in modules:
         if part is module:
             replica.watch(part)
-        # A pipeline's stages are this rank's alone.
+        # Pipeline stages exist only on this rank, so other groups cannot shard them differently.
         engine_of(manager).declare_model(part, any_cut=part is module, sent=replica.sent)
     return replica
 
 
 def _items_of_lists(module: nn.Module) -> list[nn.Module]:
-    """Return the items of the outermost lists; a list of lists is one list."""
+    """Return the items of the outermost `ModuleList`s; nested lists are flattened."""
     found: list[nn.Module] = []
     for part in module.children():
         is_item = isinstance(module, nn.ModuleList) and type(part) is not nn.ModuleList
@@ -82,9 +82,9 @@ def fully_shard(
 ) -> Replica:
     """Shard a model over the ranks of its group, and average its gradients over the groups.
 
-    torch's `fully_shard` is applied to each unit, then to the module, with the `options`; then `replicate`.
-    The units are gathered one at a time; without any, they are the items of each `ModuleList` that is not
-    within such an item itself: the blocks, but not the experts of each block.
+    This applies torch's `fully_shard` with `options` to each unit and then to the module, and calls
+    `replicate`. FSDP2 gathers one unit at a time. By default, the units are the items of the outermost
+    `ModuleList`s: the transformer blocks, but not the experts inside a block.
     """
     shard(module, units=units, **options)
     return replicate(manager, module)
@@ -97,4 +97,7 @@ def shard(module: nn.Module, *, units: Iterable[nn.Module] | None = None, **opti
         torch_fully_shard(unit, **options)
     torch_fully_shard(module, **options)
     if apart := {name for name, _ in module.named_parameters()} - names:
-        raise ConfigError(f"{min(apart)} is in two units, which would train it apart: give `units` with both")
+        raise ConfigError(
+            f"{min(apart)} is in two units, which would train separate copies of it; pass `units` "
+            "in which one unit contains both uses"
+        )

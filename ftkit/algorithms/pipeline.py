@@ -1,8 +1,8 @@
-"""Tell who averages the stages of a pipeline when a schedule runs them.
+"""Notify a `Replica` when a pipeline schedule runs its stages.
 
-The ranks of a pipeline make their backward passes at different times, so none of them may wait at the end of
-one (H1): the whole step of a schedule counts as one pass. torch has no hook for it, so its `step` is wrapped.
-A schedule whose stages nobody follows runs as before.
+The ranks of a pipeline run their backward passes at different times, so no rank may wait for other groups at
+the end of one (H1). The whole step of a schedule counts as one pass instead. torch has no hook for that, so
+this module wraps the schedules' `step` method. Schedules of other models are not affected.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _followers: OrderedDict[int, tuple[set[nn.Module], Around]] = OrderedDict()
 
 
 def follow_schedules(modules: Sequence[nn.Module], around: Around) -> RemovableHandle:
-    """Run each step of a schedule that has a stage among these modules in the context that `around` gives."""
+    """Run each step of a schedule inside `around`, if the schedule has a stage among these modules."""
     _wrap_schedules()
     handle = RemovableHandle(_followers)
     _followers[handle.id] = {part for module in modules for part in module.modules()}, around
@@ -33,7 +33,7 @@ def follow_schedules(modules: Sequence[nn.Module], around: Around) -> RemovableH
 
 @cache
 def _wrap_schedules() -> None:
-    from torch.distributed.pipelining import schedules  # takes its time: only when it is needed
+    from torch.distributed.pipelining import schedules  # slow to import, and rarely needed
 
     kinds: list[Any] = [schedules.PipelineScheduleSingle, schedules.PipelineScheduleMulti]
     for kind in kinds:

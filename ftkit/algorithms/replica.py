@@ -371,8 +371,8 @@ class Replica:
             if step.scales and (passes.more_follow or not self.syncs_gradients) and not self._has_told:
                 self._has_told = True
                 logger.warning(
-                    "each step of this schedule divides all that is accumulated, so that earlier batches "
-                    "count less: give it scale_grads=False, and divide the loss by its micro-batches"
+                    "each step of this schedule divides all accumulated gradients, so earlier batches count "
+                    "less; pass scale_grads=False, and divide the loss by the number of micro-batches"
                 )
         self._in_schedule = True
         try:
@@ -382,14 +382,14 @@ class Replica:
         if step.trains:
             passes.end_backward()
             self._held_back = self._model.is_sharded and not step.is_last
-            self._owes_in = passes.step  # some schedules write gradients themselves, past all hooks
+            self._owes_in = passes.step  # some schedules write gradients without calling hooks
             if not (passes.by_hand or passes.more_follow):
                 self.average()
 
     # -- a backward pass -----------------------------------------------------------------------------
 
     def _arrived(self, parameter: torch.Tensor) -> None:
-        """A gradient of this group is whole: on a rank's shard after FSDP2 has reduced it."""
+        """Handle a finished gradient; for a sharded parameter, FSDP2 has already reduced it in the group."""
         passes, number, running = self._engine.passes, backward_id(), self._pass
         if self._by_wrapper and passes.is_of_another(number, parameter, self):
             return
@@ -403,14 +403,14 @@ class Replica:
                 if not self._has_told:
                     self._has_told = True
                     logger.warning(
-                        "step() averages the gradients of %s and others, and not the backward pass: that did "
-                        "not come through the DistributedDataParallel. Call that, not the module inside, and "
-                        "return tensors, or lists and dicts of them",
+                        "the gradients of %s and others are averaged in step(), because the backward pass "
+                        "did not go through DistributedDataParallel. Call the wrapper and not the module "
+                        "inside it, and return tensors, or lists and dicts of tensors",
                         self._names.get(parameter, "a parameter"),
                     )
                 return
             running.nested |= number != running.number
-            number = running.number  # what is checkpointed may have a backward pass of its own within it
+            number = running.number  # reentrant checkpointing runs nested backward passes
         if running is None or running.number != number:
             running = self._begin(number, parameter)
         if not running.averages:
@@ -422,13 +422,13 @@ class Replica:
             parameter is p for b in running.buckets[: len(running.sent)] for p in b.parameters
         ):
             raise ConfigError(
-                f"{self._names[parameter]} is used in several checkpoints: give them use_reentrant=False"
+                f"{self._names[parameter]} is used in several checkpoints; pass use_reentrant=False to them"
             )
         while self._is_next_complete(running):
             self._send(running)
 
     def _make_ready(self) -> None:
-        """Before a pass: an exception may have ended the last one half way, and the script have caught it."""
+        """Prepare for a pass; the previous one may have been interrupted by an exception that was caught."""
         if self._pass is not None and self._pass.sent:
             self._engine.break_off_backward()
         self._pass = None
@@ -438,24 +438,24 @@ class Replica:
         self._make_ready()
         self._pass = running = _Pass(number, self._fsdp_averages(parameter), self._buckets)
         if running.averages:
-            # Where FSDP2 shards, once more from there: it reduces what is left in such a callback, too.
+            # FSDP2 reduces its last gradients in such a callback too, so queue ours again from there.
             end = partial(at_end_of_backward, self._finish) if self._model.is_sharded else self._finish
             at_end_of_backward(end)
         return running
 
     def _fsdp_averages(self, parameter: torch.Tensor | None = None) -> bool:
-        """Say whether the script lets FSDP2 average in the module of a parameter, by default the first."""
+        """Return True if FSDP2's switches allow averaging for a parameter, by default the first one."""
         if not self._model.is_sharded:
             return True
         groups = self._model.groups[next(iter(self._model.names)) if parameter is None else parameter]
         return not groups or any(group.averages for group in groups)
 
     def _is_next_complete(self, running: _Pass) -> bool:
-        """Say whether a bucket may leave before the end of the pass; the last one never does (H1)."""
+        """Return True if the next bucket may be sent during the pass; the last bucket never is (H1)."""
         at = len(running.sent)
         if at >= len(running.buckets) - 1 or running.buckets[at].copied_late or running.nested:
             return False
-        if len(self._engine.passes.replicas) > 1:  # all must send in one order, whatever they use (H4)
+        if len(self._engine.passes.replicas) > 1:  # replicas may use the models in any order (H4)
             return False
         if self._finds_unused and self._batch_norms.layers:  # their collectives must keep their order, too
             return False
@@ -466,7 +466,7 @@ class Replica:
         last = bucket is running.buckets[-1]
         for stream in running.streams:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
-        # A GPU is faster when all are copied in one go and divided in another; so is a processor's cache.
+        # Copying first and dividing afterwards is faster on a GPU, and for buckets that fit in the cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
         divisor = 1 if two_goes else self._engine.num_contributors()
         if bucket.has_flag:
@@ -480,9 +480,9 @@ class Replica:
         running.sent.append(call)
 
     def _finish(self) -> None:
-        """End a backward pass: send what it has not completed, wait for the other groups, hand out."""
+        """End a backward pass: send the remaining buckets, wait for the other groups, apply the averages."""
         running, self._pass = self._pass, None
-        assert running is not None, "begun"
+        assert running is not None, "a pass has begun"
         while len(running.sent) < len(running.buckets):
             self._send(running)
         unused = self._unused_by_all() if self._finds_unused and self._names else []
@@ -496,7 +496,7 @@ class Replica:
         self._owes_in = self._expects_in = 0
 
     def _unused_by_all(self) -> list[torch.Tensor]:
-        """Return the parameters for which no replica has a gradient; none when the step is lost."""
+        """Return the parameters for which no replica has a gradient, or nothing if the step has failed."""
         trained = list(self._names)
         used = torch.tensor(
             [p.grad is not None for p in trained], dtype=torch.int32, device=trained[0].device
@@ -505,15 +505,15 @@ class Replica:
         return [p for p, number in zip(trained, used.tolist(), strict=True) if there and not number]
 
     def _forget(self) -> None:
-        """The step was given up, perhaps in the middle of a pass."""
+        """Drop the running pass, because the step was abandoned."""
         self._pass, self._held_back = None, False
 
     def end(self) -> None:
-        """After the last pass: average what was only accumulated, as another group may be doing right now."""
+        """Average accumulated gradients after the last pass, because another group may wait for them."""
         running, held_back = self._pass, self._held_back
         self._forget()
         if running is not None and running.averages:
-            self._engine.break_off_backward()  # an exception has ended it: what is there is no gradient
+            self._engine.break_off_backward()  # the pass raised, so its gradients are incomplete
         if self._is_removed or self._manager.errored() is not None:
             return
         if held_back:
@@ -524,6 +524,6 @@ class Replica:
         self.average_what_is_owed()
 
     def average_what_is_owed(self) -> None:
-        """Average what was only accumulated in this step."""
+        """Average the gradients that were accumulated but not averaged in this step."""
         if self._owes_in == self._engine.passes.step:
             self.average()

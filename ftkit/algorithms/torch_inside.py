@@ -1,6 +1,6 @@
-"""What torch does not document, but sharded training leans on: it is used here and nowhere else (H7).
+"""Wrap the undocumented parts of torch that the algorithms need, so that no other module uses them (H7).
 
-`tests/algorithms/test_torch_inside.py` names what a release of torch has changed.
+`tests/algorithms/test_torch_inside.py` shows which of them a new torch release has changed.
 """
 
 from __future__ import annotations
@@ -20,23 +20,24 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 OUTSIDE = -1
-"""The id of what happens outside of autograd, as in the schedules of pipelines."""
+"""The id that `backward_id` returns outside of autograd, for example in a pipeline schedule."""
 
 
 backward_id: Callable[[], int] = torch._C._current_graph_task_id
-"""Returns the number of the backward pass that calls, `OUTSIDE` when none does."""
+"""Returns the id of the running backward pass, or `OUTSIDE` if there is none."""
 
 
 def at_end_of_backward(fn: Callable[[], None]) -> None:
-    """Call `fn` at the end of the running backward pass, after all that was asked for before."""
+    """Call `fn` at the end of the running backward pass, after the callbacks that were queued earlier."""
     engine: Any = torch.autograd.Variable._execution_engine  # as FSDP does
     engine.queue_callback(fn)
 
 
 def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], None]) -> list[Any]:
-    """Have `arrived` called with each parameter whose gradient is whole; return the hooks.
+    """Call `arrived` with each parameter once its gradient is accumulated, and return the hook handles.
 
-    Those that are frozen now may be trained later. torch keeps their hooks, but takes none meanwhile.
+    Frozen parameters get a hook too, because they may be trained later. torch keeps the hooks of a frozen
+    parameter but refuses to add one, so the parameter is unfrozen for a moment.
     """
     hooks = []
     for parameter in parameters:
@@ -49,10 +50,10 @@ def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], 
 
 
 def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[], None]) -> bool:
-    """Call `begun` when a backward pass comes to what a forward has returned, and `ended` when it is through.
+    """Call `begun` when a backward pass reaches the output of a forward pass, and `ended` when it finishes.
 
-    Each is called once for each pass; `ended` is not when an exception ends it. Say whether there is anything
-    in the output that a pass can come to.
+    Each is called once per pass. `ended` is not called if the pass raises. Returns False if the output
+    contains no tensor that a backward pass could reach.
     """
     if torch.compiler.is_compiling():
         return _watch_uncompiled(output, begun, ended)
@@ -67,7 +68,7 @@ def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[]
             at_end_of_backward(ended)
 
     tensors = (output,) if isinstance(output, torch.Tensor) else find_tensors(output)
-    if not tensors:  # an object of a class of the script's own
+    if not tensors:  # the output may be an instance of the script's own class
         tensors = find_tensors(getattr(output, "__dict__", None))
     found = [tensor for tensor in tensors if tensor.grad_fn is not None]
     for tensor in found:
@@ -79,7 +80,7 @@ _torch: Any = torch
 _watch_uncompiled: Callable[[object, Callable[[], None], Callable[[], None]], bool] = _torch._disable_dynamo(
     watch_backward
 )
-"""A compiled forward stops before it. Always to go this way would cost more than the rest of it."""
+"""The variant that `torch.compile` does not trace. It is too slow to use in eager mode."""
 
 
 def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
@@ -134,9 +135,10 @@ def check_batch_norm_input(layer: Any, x: torch.Tensor) -> None:
 
 
 def stop_workers(batches: object) -> None:
-    """End the workers of a DataLoader's iterator now, and not when its last reference is gone.
+    """Stop the workers of a DataLoader's iterator now, without waiting for its last reference to go.
 
-    An exception that it has raised holds one. Workers that are forked meanwhile would complain of the others.
+    An exception that the iterator has raised keeps it alive. New workers that are forked meanwhile would
+    inherit it and log errors about the old workers.
     """
     running: Any = batches
     if hasattr(running, "_shutdown_workers"):
@@ -146,18 +148,19 @@ def stop_workers(batches: object) -> None:
 def move_inputs(
     inputs: tuple[Any, ...], kwargs: dict[str, Any], device: torch.device
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Bring what a forward is called with to a device, as torch's DDP does."""
+    """Move the arguments of a forward pass to a device, as torch's DDP does."""
     move: Any = _to_kwargs
     (moved, *_), (named, *_) = move(inputs, kwargs, device, False)
     return moved, named
 
 
 def creates_state() -> bool:
-    """Say whether torch calls an optimizer only to create the state that it lacks.
+    """Return True if torch is calling an optimizer only to create its missing state.
 
-    `get_state_dict` and `set_state_dict` do so by a step on zeros. A schedule may have wrapped that step.
+    `get_state_dict` and `set_state_dict` do that with a step on zero gradients. A learning rate scheduler may
+    have wrapped the `step` method.
     """
-    frame = sys._getframe(2).f_back  # who has called the optimizer
+    frame = sys._getframe(2).f_back  # the caller of the optimizer
     for _ in range(4):
         if frame is not None and frame.f_code.co_name == "_init_optim_state":
             return True
@@ -166,13 +169,13 @@ def creates_state() -> bool:
 
 
 def is_compiled() -> bool:
-    """Say whether compiled autograd is on, which calls no hooks of FSDP's parameters."""
+    """Return True if compiled autograd is on; it does not call the hooks of FSDP's parameters."""
     config = sys.modules.get("torch._dynamo.config")
     return bool(getattr(config, "compiled_autograd", False))
 
 
 def copy_all(into: list[torch.Tensor], tensors: list[torch.Tensor]) -> None:
-    """Copy many tensors at once, which on a GPU is one kernel instead of many."""
+    """Copy many tensors at once; on a GPU this launches a single kernel."""
     if tensors:
         torch._foreach_copy_(into, tensors)
 
@@ -189,33 +192,33 @@ class ShardGroup:
     def __init__(self, group: Any, place: int) -> None:
         self._group = group
         self.place = place
-        """Which of the model's `modules()` gathers them; their gradients come after those within it."""
+        """The index of the owning module in `modules()`; its gradients arrive after its submodules' do."""
         self.parameters: set[torch.Tensor] = {shard.sharded_param for shard in group.fsdp_params}
 
     @property
     def ranks(self) -> int:
-        """Over how many ranks it is divided."""
+        """The number of ranks over which the parameters are sharded."""
         return int(getattr(self._group.mesh_info, "shard_mesh_size", 1))
 
     @property
     def averages(self) -> bool:
-        """Whether the next backward pass is to average over copies of the model.
+        """Whether the next backward pass should average over the replicas.
 
-        `set_requires_all_reduce` and `set_requires_gradient_sync` say so.
+        The script controls this with `set_requires_all_reduce` and `set_requires_gradient_sync`.
         """
         return bool(self._group.all_reduce_grads)
 
 
 def shard_groups(module: torch.nn.Module) -> list[ShardGroup]:
-    """Return those of a module and of all that is in it."""
-    from torch.distributed.fsdp import FSDPModule  # takes its time: only when it is needed
+    """Return FSDP2's parameter groups in a module and its descendants."""
+    from torch.distributed.fsdp import FSDPModule  # slow to import
 
     found: dict[int, ShardGroup] = {}
     for place, part in enumerate(module.modules()):
         if isinstance(part, FSDPModule):
             state: Any = part._get_fsdp_state()
             groups = getattr(state, "_fsdp_param_groups", None)
-            if groups is None:  # an older torch has one at most
+            if groups is None:  # older torch releases have at most one group
                 groups = [group for group in (state._fsdp_param_group,) if group is not None]
             for group in groups:
                 found.setdefault(id(group), ShardGroup(group, place))
@@ -223,30 +226,30 @@ def shard_groups(module: torch.nn.Module) -> list[ShardGroup]:
 
 
 class ScheduleStep:
-    """A call of `step` of a pipeline's schedule."""
+    """One call of a pipeline schedule's `step` method."""
 
     def __init__(self, schedule: Any, options: Mapping[str, object]) -> None:
         stages = schedule._stages if hasattr(schedule, "_stages") else [schedule._stage]
         self.stages: list[torch.nn.Module] = [stage.submod for stage in stages]
-        """Those on this rank."""
+        """The stages on this rank."""
         self.ranks: dist.ProcessGroup | None = stages[0].group or dist.group.WORLD
-        """Over which the stages lie."""
+        """The process group over which the stages are spread."""
         self.trains = bool(schedule._has_backward)
-        """Not so without a loss, nor within the schedule's `eval`."""
+        """Whether the step computes gradients; False without a loss, and in the schedule's `eval`."""
         self.is_last = bool(options.get("finalize_gradients", True))
-        """Else FSDP2 keeps the gradients back for a later call (from torch 2.15 on)."""
+        """Whether FSDP2 reduces the gradients in this call; from torch 2.15 on it can defer that."""
         self.scales = self.is_last and schedule.scale_grads and schedule._n_microbatches > 1
-        """Whether it divides `.grad` by the number of micro-batches at its end."""
+        """Whether the step ends by dividing `.grad` by the number of micro-batches."""
 
 
 class ModuleHook:
-    """A hook of a module; a copy of that, or one that is saved as a whole, has one that does nothing."""
+    """A module hook that becomes a no-op when the module is copied or pickled."""
 
     def __init__(self, call: Callable[..., object] = lambda *_: None) -> None:
         self._call = call
 
     def __call__(self, *words: object) -> None:
-        """Do what the hook is for."""
+        """Call the hook's function."""
         self._call(*words)
 
     def __reduce__(self) -> tuple[type[ModuleHook], tuple[()]]:
@@ -254,12 +257,12 @@ class ModuleHook:
 
 
 def refuse_fsdp1(module: torch.nn.Module) -> None:
-    """Raise if a part of the model is wrapped by the older FSDP."""
-    from torch.distributed.fsdp import FullyShardedDataParallel  # as above
+    """Raise `ConfigError` if any part of the model is wrapped in FSDP1."""
+    from torch.distributed.fsdp import FullyShardedDataParallel  # slow to import
 
     for name, part in module.named_modules():
         if isinstance(part, FullyShardedDataParallel):
             raise ConfigError(
-                f"{name or 'the model'} is wrapped in FullyShardedDataParallel (FSDP1), which keeps its "
-                "gradients to itself; use fully_shard (FSDP2)"
+                f"{name or 'the model'} is wrapped in FullyShardedDataParallel (FSDP1), which does not "
+                "expose its gradients; use fully_shard (FSDP2)"
             )

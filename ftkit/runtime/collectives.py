@@ -1,11 +1,11 @@
-"""The collectives of one step: started in order, finished together, and started again with fewer members.
+"""Start the collectives of one step in order, finish them together, and restart them after a peer dies.
 
-A gradient bucket is handed back to DDP only when the whole backward pass has been reduced. Until then this
-replica's own gradients still exist, so a step whose peer has died can be salvaged: put the own gradients
-back, and reduce again among the survivors. It knows neither quorums nor votes.
+The averages of a backward pass are released only when all of its buckets have been reduced. Until then this
+replica's own gradients still exist, so the survivors of a death can salvage the step: they restore their own
+gradients and reduce them again. This module knows nothing about quorums or votes.
 
-On a GPU the end of a backward pass is the one moment in which the CPU waits for the device. What is reduced
-on its own is handed out in the order of the stream, and the step ends when that has ended well, too.
+On a GPU, the CPU waits for the device only at the end of a backward pass. The result of any other reduction
+is released in stream order, and the step ends once that reduction has succeeded.
 """
 
 from __future__ import annotations
@@ -30,52 +30,52 @@ from ftkit.groups.work import in_stream_order
 logger = logging.getLogger(__name__)
 
 Launch = Callable[["Collective"], "Work | None"]
-"""Scale (when averaging) and start the reduction of a tensor; None when no peer is needed."""
+"""Scales a tensor for averaging and starts its reduction; returns None if there are no peers."""
 
 Gate = Callable[[Callable[[], bool]], bool]
 
 _LOOK_S = timedelta(seconds=0.02)
 
 _SAMPLE = 1024
-"""How many numbers of a bucket tell whether it is finite: an infinity in one replica soon is everywhere."""
+"""How many elements of a bucket are checked for finiteness; an infinity soon spreads to all elements."""
 
 _HUGE = 1e38
-"""A square like this is all but infinite, and so is what most optimizers keep of it for good."""
+"""A square of this size is almost infinite, and most optimizers would keep it in their state for good."""
 
-_BROKEN_OFF = "an exception has ended a backward pass of this member after its first gradients were sent"
+_BROKEN_OFF = "an exception interrupted a backward pass of this replica after its first gradients were sent"
 
 
 @dataclass(eq=False, slots=True)
 class Collective:
-    """One reduction; `wait` and the future end without an error even when it failed: the vote will tell."""
+    """One reduction. `wait` and the future do not raise if it fails; the vote rejects the step instead."""
 
     owner: Collectives
     tensor: torch.Tensor
     _: KW_ONLY
     average: bool
     restore: Callable[[], None] | None = None
-    """Puts this replica's own gradients back into the tensor, so that they can be reduced again."""
+    """Copies this replica's own gradients back into the tensor, so that they can be reduced again."""
     held: bool = False
-    """The result is handed out with that of the whole backward pass."""
+    """Whether the result is released only together with the rest of the backward pass."""
     last: bool = False
-    """That pass ends with this one."""
+    """Whether this is the last bucket of its backward pass."""
     divided_by: int = 1
-    """What the tensor is already divided by; what `restore` puts there is not."""
+    """The number by which the tensor is already divided; `restore` writes undivided values."""
     codec: Codec | None = None
-    """How it travels."""
+    """The quantization with which the tensor is sent, if any."""
     sent: torch.Tensor | None = None
-    """Is told what this member has really sent then."""
+    """Receives the values that this member has actually sent after quantization."""
     parts: Sequence[Part] = ()
     """See `Connections.reduce`."""
     started: bool = False
     done: bool = False
     filled: torch.cuda.Event | None = None
-    """On a CUDA device: when the tensor holds what is to be reduced."""
+    """On a CUDA device, the event after which the tensor holds the values to reduce."""
     work: Work | None = None
     handed_out: bool = False
-    """Whether the result, or that there is none, may be known."""
+    """Whether the result, or the failure, has been released to the caller."""
     _future: Future[torch.Tensor] | None = None
-    """Made for who asks; on a device at once, since there it also lets one stream wait for another."""
+    """Created on demand. For a device tensor it is created at once, because it also orders streams."""
     _given: torch.Tensor = field(init=False)
     """The caller's tensor; `tensor` is a real view of it, or a copy if it cannot be reduced in place."""
     _is_copy: bool = False
@@ -96,7 +96,7 @@ class Collective:
             self._future = Future(devices=[self.tensor.device])
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the result is there; False when the step has failed."""
+        """Block until the result is available; return False if the step has failed."""
         if not self.held:
             self.owner.collect([self])
         if self._future is not None or not self.handed_out:
@@ -118,7 +118,7 @@ class Collective:
             return self._future
 
     def hand_out(self) -> None:
-        """Let go who waits for the result, once; the owner's lock is held."""
+        """Release the result to its waiters, once. The caller holds the owner's lock."""
         if not self.handed_out:
             self.handed_out = True
             if self._is_copy and self.done:
@@ -134,39 +134,39 @@ class Collectives:
     def __init__(
         self, launch: Launch, on_error: Callable[[Exception], None], gate: Gate = lambda current: True
     ) -> None:
-        """`on_error` hears the first failure, on whatever thread saw it.
+        """Create the queue; `on_error` is called with the first failure, on the thread that saw it.
 
-        `gate` is asked before the averages of a backward pass are handed out, and told how to find out
-        whether they are the current ones still; a no is followed by `resume` or `fail`.
+        `gate` must return True before the averages of a backward pass are released. Its argument tells
+        whether they are still current. If it returns False, `resume` or `fail` is called next.
         """
         self._launch = launch
         self._on_error = on_error
         self._gate = gate
         self.opened = False
-        """Whether the gate has said yes in this step."""
+        """Whether the gate has returned True in this step."""
         self.lock = threading.RLock()
         self._calls: list[Collective] = []
-        """Those whose results have not been handed out: nobody else keeps their tensors."""
+        """The reductions whose results have not been released; this list keeps their tensors alive."""
         self._unproven: deque[Work] = deque()
-        """Of those that were handed out before the device had come to them."""
+        """The works whose results were released before the device had executed them."""
         self._generation = 0
         self._handed_out = False
         self._broken_off = False
-        """Whether a backward pass has begun to reduce and will never end."""
+        """Whether a backward pass has sent some buckets and will never send the rest."""
         self.moved_at = time.monotonic()
         """When a reduction was last started or finished (monotonic clock)."""
         self.finite = True
-        """Whether the averages of this step, and their squares, look so; the same on all members."""
+        """Whether the sampled averages of this step and their squares are finite; equal on all members."""
         self.failed = False
         self.paused = False
-        """Between the failure and the decision whether the step can be salvaged: nothing is started."""
+        """Whether new reductions are held back while it is decided whether the step can be salvaged."""
         self.num_begun = 0
         """How many reductions the script has asked for in this step."""
 
     # -- the training thread and autograd ------------------------------------------------------------
 
     def begin(self) -> None:
-        """A new step: forget the last one."""
+        """Reset the queue for a new step."""
         with self.lock:
             self._calls = []
             self._unproven.clear()
@@ -176,10 +176,10 @@ class Collectives:
             self.num_begun = 0
 
     def reduce(self, call: Collective) -> Collective:
-        """Start a reduction, or keep it for later while the members are changing.
+        """Start a reduction, or queue it while the members are changing.
 
-        The last bucket of a backward pass waits for all of them here: DDP would do so next anyway, and
-        waiting is cheaper than being called back from another thread.
+        The last bucket of a backward pass waits here for all buckets. The caller would wait next anyway, and
+        waiting is cheaper than a callback from another thread.
         """
         with self.lock:
             self.num_begun += 1
@@ -196,7 +196,7 @@ class Collectives:
         return call
 
     def collect(self, calls: list[Collective]) -> None:
-        """Wait until these have ended, then hand their results out; what fails is left to the salvager."""
+        """Wait for these reductions and release their results; the salvager handles any failure."""
         with self.lock:
             if self.paused or self.failed:
                 return
@@ -208,7 +208,7 @@ class Collectives:
                     work.wait()
                 elif work is not None:
                     _wait(work, [w for _, w in works if w is not None])
-            except Exception as error:  # whatever the backend raises ends the step, not the process
+            except Exception as error:  # a backend error ends the step, not the process
                 self._failed(error, generation)
                 return
             self.moved_at = time.monotonic()
@@ -219,14 +219,14 @@ class Collectives:
             return
         finite = all(_is_finite(call.tensor) for call in calls if call.held)
         with self.lock:
-            # Paused since then: the salvager may have found that all can be started again, and does so.
+            # If the queue was paused meanwhile, the salvager may already be restarting all reductions.
             if generation == self._generation and (self.opened or not self.paused):
                 self.finite = self.finite and finite
                 self._handed_out = True
                 self._hand_out(calls)
 
     def collect_later(self, call: Collective) -> None:
-        """Hand the result out when it is there, on the backend's own thread."""
+        """Release the result when it arrives, on the backend's own thread."""
         work, generation = call.work, self._generation
         if work is None or _is_ordered(call):
             self.collect([call])
@@ -238,33 +238,34 @@ class Collectives:
             except Exception as error:
                 self._failed(error, generation)
             else:
-                # Noted here, since torch marks the work itself as ended only after this callback.
+                # Record it here, because torch marks the work as completed only after this callback.
                 call.done = generation == self._generation
                 self.collect([call])
 
         work.get_future().then(finished)
 
     def break_off(self) -> None:
-        """A backward pass that has sent buckets will not send the others, which the peers wait for.
+        """Fail the step, because a backward pass has sent some buckets and will not send the rest.
 
-        So the step is lost for all. The salvager must not start again what was sent, either.
+        The peers are waiting for the rest, so all members repeat the step. The salvager must not restart the
+        buckets that were sent.
         """
         with self.lock:
             if self.failed or self._broken_off:
                 return
             self._broken_off = True
             logger.warning("%s; all members repeat the step", _BROKEN_OFF)
-            if not self.paused:  # else `resume` or `fail` follows
+            if not self.paused:  # otherwise `resume` or `fail` follows
                 self._failed(GroupError(_BROKEN_OFF), self._generation)
 
     def end_backward(self) -> None:
-        """No backward pass is under way: one that has not sent its last bucket has broken off."""
+        """Record that no backward pass is running; one that has not sent its last bucket was interrupted."""
         held = [call for call in tuple(self._calls) if call.held]
         if held and not held[-1].last:
             self.break_off()
 
     def drain(self) -> None:
-        """Wait for all of them."""
+        """Wait for all reductions of the step."""
         self.end_backward()
         with self.lock:
             calls = list(self._calls)
@@ -281,7 +282,7 @@ class Collectives:
             self._unproven.popleft()
 
     def _collect_held(self) -> None:
-        """Collect the buckets of a backward pass, if all of them are there."""
+        """Collect the buckets of a backward pass, if all of them have been sent."""
         with self.lock:
             held = [call for call in self._calls if call.held]
         if held and held[-1].last:
@@ -290,24 +291,24 @@ class Collectives:
     # -- those who change the members ----------------------------------------------------------------
 
     def pause(self) -> None:
-        """Start nothing more until `resume` or `fail`; what is in flight has failed or is about to."""
+        """Start no more reductions until `resume` or `fail`; those in flight have failed or soon will."""
         with self.lock:
             if not self.failed:
                 self.paused = True
 
     def can_salvage(self) -> bool:
-        """Say whether all that was started can be started again from this replica's own gradients."""
+        """Return True if every started reduction can be restarted from this replica's own gradients."""
         with self.lock:
             if self.failed or self._handed_out or self._broken_off:
                 return False
             return all(not c.started or c.restore is not None for c in self._calls)
 
     def resume(self) -> None:
-        """Start everything again, with the members that are there now."""
+        """Restart all reductions with the current members."""
         for device in {call.tensor.device for call in tuple(self._calls) if call.tensor.is_cuda}:
-            torch.cuda.synchronize(device)  # own gradients may still be computed, on another thread's stream
+            torch.cuda.synchronize(device)  # another thread's stream may still compute gradients
         with self.lock:
-            self._generation += 1  # late news of the first attempt counts no more
+            self._generation += 1  # ignore late results of the first attempt
             self.paused = False
             if self._broken_off:
                 self._failed(GroupError(_BROKEN_OFF), self._generation)
@@ -322,12 +323,12 @@ class Collectives:
             for call in self._calls:
                 self._start(call)
             single = [call for call in self._calls if not call.held]
-        for call in single:  # kept back since the failure, and perhaps waited for
+        for call in single:  # queued since the failure, and the script may be waiting for them
             self.collect_later(call)
         self._collect_held()
 
     def fail(self) -> None:
-        """The step is lost: let everyone go who waits for a result."""
+        """Mark the step as failed, and release all waiters."""
         with self.lock:
             self.failed, self.paused = True, False
             self._generation += 1
@@ -336,13 +337,13 @@ class Collectives:
     # -- the watchdog --------------------------------------------------------------------------------
 
     def num_pending(self) -> int:
-        """Count the reductions that wait for peers; takes no lock, which a hung thread might hold."""
+        """Count the reductions that wait for peers. This takes no lock, which a hung thread might hold."""
         calls = [c for c in tuple(self._calls) if c.started and not c.done]
         works = [c.work for c in calls if c.work is not None] + list(self._unproven)
         return sum(not work.is_completed() for work in works)
 
     def is_stuck(self, for_s: float) -> bool:
-        """Say whether a reduction has waited for so long, perhaps for the members to meet; takes no lock."""
+        """Return True if a reduction has waited for `for_s` seconds, even to start. This takes no lock."""
         if self.paused or self.failed or time.monotonic() - self.moved_at < for_s:
             return False
         calls = [c for c in tuple(self._calls) if c.started and not c.done]
@@ -351,7 +352,7 @@ class Collectives:
     # -- inside --------------------------------------------------------------------------------------
 
     def _hand_out(self, calls: list[Collective]) -> None:
-        """Complete the futures, and let go of the tensors."""
+        """Complete the futures, and drop the references to the tensors."""
         for call in calls:
             call.hand_out()
             if call.work is not None and _is_ordered(call):
@@ -364,7 +365,7 @@ class Collectives:
         generation = self._generation
         try:
             call.work = self._launch(call)
-        except Exception as error:  # the group was aborted in this very moment, or its backend failed
+        except Exception as error:  # the group was just aborted, or its backend failed
             self._failed(error, generation)
 
     def _failed(self, error: Exception, generation: int) -> None:
@@ -376,7 +377,7 @@ class Collectives:
 
 
 def _is_ordered(call: Collective) -> bool:
-    """Say whether a result is handed out in the order of a device's stream, while the CPU goes on."""
+    """Return True if the result is released in stream order, without blocking the CPU."""
     return not call.held and call.work is not None and in_stream_order(call.work)
 
 
@@ -384,13 +385,13 @@ def _is_finite(flat: torch.Tensor) -> bool:
     sample = flat if flat.numel() <= _SAMPLE else flat[:: flat.numel() // _SAMPLE]
     if sample.dtype is not torch.float32:
         sample = sample.abs().float()
-    return float(sample.dot(sample)) < _HUGE  # not so for what is no number, either
+    return float(sample.dot(sample)) < _HUGE  # also False for NaN
 
 
 def _wait(work: Work, others: list[Work]) -> None:
-    """Wait for a collective; raise what it failed of, or what one of the others has failed of meanwhile.
+    """Wait for a collective, and raise its error or that of any of the `others`.
 
-    A collective whose peer died may never be told, while another one on the same group was.
+    When a peer dies, the backend may fail one collective of a group and leave another one hanging.
     """
     while True:
         try:

@@ -1,6 +1,6 @@
-"""Replicas as threads of one process that average over real gloo groups.
+"""Run replicas as threads of one process that average over real gloo groups.
 
-Membership is what the test says; the collectives, their futures and their salvage are ftkit's own.
+The test decides the membership. The collectives, their futures and their salvage are ftkit's real code.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ DEADLINE_S = 80.0
 
 
 class GlooManager:
-    """One replica's averaging, without etcd and votes."""
+    """A manager that only averages; it has no etcd and no votes."""
 
     def __init__(self, store: RendezvousStore, rank: int, size: int) -> None:
         self.rank = rank
@@ -66,11 +66,11 @@ class GlooManager:
         return False
 
     def in_state_callback(self) -> bool:
-        """Nobody heals here."""
+        """No replica heals here."""
         return False
 
     def declare_optimizer(self, optimizer: torch.optim.Optimizer, create_state: object) -> None:
-        """Nobody compares states here."""
+        """States are not compared here."""
 
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
@@ -82,7 +82,7 @@ class GlooManager:
         return self.starts
 
     def begin(self) -> None:
-        """A new step."""
+        """Begin a new step."""
         self.sent, self.divided_by = [], []
         self.passes.begin()
         self.collectives.begin()
@@ -160,7 +160,7 @@ class GlooManager:
 
 @contextmanager
 def replicas(size: int) -> Iterator[Callable[[Callable[[GlooManager], T]], list[T]]]:
-    """Give a function that runs another one on each replica, in parallel, and returns all results."""
+    """Yield a function that runs its argument on all replicas in parallel, and returns the results."""
     with RendezvousStore() as store:
         managers: list[GlooManager | None] = [None] * size
 

@@ -1,4 +1,4 @@
-"""Which gradients travel together."""
+"""`plan_buckets` decides which gradients are reduced together."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from ftkit.algorithms.buckets import plan_buckets
     st.integers(1, 60),
     st.integers(1, 60),
 )
-def test_buckets_are_runs_of_neighbours_of_one_kind(
+def test_a_bucket_holds_consecutive_parameters_of_one_kind(
     parameters: list[tuple[int, str]], cap: int, first: int
 ) -> None:
-    """The first backward sends slices of one flat buffer per kind: a bucket must be such a slice."""
+    """Each bucket must be a contiguous slice of the parameters of its dtype and device."""
     sizes = [size for size, _ in parameters]
     kinds = [kind for _, kind in parameters]
     buckets = plan_buckets(sizes, kinds, cap=cap, first_cap=first)
@@ -28,5 +28,5 @@ def test_buckets_are_runs_of_neighbours_of_one_kind(
     assert [b[0] for b in buckets] == sorted((b[0] for b in buckets), reverse=True)
 
 
-def test_the_last_parameters_leave_first_in_a_small_bucket() -> None:
+def test_the_last_parameters_are_sent_first_in_a_small_bucket() -> None:
     assert plan_buckets([10, 10, 10, 4, 4], [0] * 5, cap=20, first_cap=5) == [[3, 4], [1, 2], [0]]

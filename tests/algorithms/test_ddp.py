@@ -1,4 +1,4 @@
-"""Gradients are averaged over replicas as torch's DDP averages them, with members that come and go."""
+"""ftkit's DDP wrapper averages gradients as torch's DDP does, while members join and leave."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def grads(module: nn.Module) -> list[torch.Tensor]:
     return [p.grad.clone() for p in module.parameters() if p.grad is not None]
 
 
-def test_what_fits_into_a_cache_is_divided_after_it_was_copied_and_the_rest_meanwhile() -> None:
+def test_small_buckets_are_divided_after_the_copy_and_large_ones_during_it() -> None:
     def train(manager: GlooManager) -> tuple[list[int], list[torch.Tensor]]:
         ddp = DistributedDataParallel(manager, nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 60_000)))
         manager.begin()
@@ -69,7 +69,7 @@ def test_what_fits_into_a_cache_is_divided_after_it_was_copied_and_the_rest_mean
 
 
 def test_gradients_are_averaged_in_eval_mode_too() -> None:
-    """One may fine-tune without dropout."""
+    """A script may fine-tune in evaluation mode to disable dropout."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         ddp = DistributedDataParallel(manager, model(), bucket_cap_mb=CAP_MB).eval()
@@ -97,7 +97,7 @@ def test_gradients_are_averaged_in_eval_mode_too() -> None:
 )
 @pytest.mark.filterwarnings("ignore:You passed find_unused_parameters=true:UserWarning")
 def test_gradients_are_averaged_in_every_mode(kwargs: dict[str, Any]) -> None:
-    """Over several steps."""
+    """The test runs several steps in each mode."""
 
     def train(manager: GlooManager) -> tuple[list[list[torch.Tensor]], list[list[int]]]:
         ddp = DistributedDataParallel(manager, model(), bucket_cap_mb=CAP_MB, **kwargs)
@@ -121,8 +121,8 @@ def test_gradients_are_averaged_in_every_mode(kwargs: dict[str, Any]) -> None:
             assert len(sent[0]) >= 3
 
 
-def test_gradients_may_travel_as_small_integers() -> None:
-    """All replicas then step with the same bits, near the average."""
+def test_gradients_can_be_quantized() -> None:
+    """All replicas get identical gradients that are close to the exact average."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         ddp = DistributedDataParallel(manager, model(), bucket_cap_mb=CAP_MB, should_quantize="int8")
@@ -142,7 +142,7 @@ def test_gradients_may_travel_as_small_integers() -> None:
 @pytest.mark.parametrize("kwargs", [{}, {"static_graph": True}, {"gradient_as_bucket_view": True}], ids=str)
 @pytest.mark.slow
 def test_a_late_joiner_sends_the_same_buckets(kwargs: dict[str, Any]) -> None:
-    """It is in its first backward pass while its peers have made some."""
+    """The joiner runs its first backward pass when its peers have already run several."""
 
     def train(manager: GlooManager) -> list[list[torch.Tensor]]:
         ddp = DistributedDataParallel(manager, model(), bucket_cap_mb=CAP_MB, **kwargs)
@@ -163,7 +163,7 @@ def test_a_late_joiner_sends_the_same_buckets(kwargs: dict[str, Any]) -> None:
 
 
 def test_mixed_dtypes_keep_one_order() -> None:
-    """There is one flat buffer per dtype; replicas must send the pieces of all of them in one order."""
+    """There is one flat buffer per dtype, and all replicas must send the buckets in the same order."""
 
     class Mixed(nn.Module):
         def __init__(self) -> None:
@@ -222,7 +222,7 @@ def test_accumulated_gradients_are_averaged_once(as_view: bool) -> None:
 
 
 def test_a_script_may_keep_all_gradients_in_a_buffer_of_its_own() -> None:
-    """What it clips there is what the optimizer uses."""
+    """The optimizer must see the changes that the script makes in that buffer, such as clipping."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         ddp = DistributedDataParallel(manager, model(), bucket_cap_mb=CAP_MB)
@@ -243,8 +243,8 @@ def test_a_script_may_keep_all_gradients_in_a_buffer_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("way", ["the module is called", "a layer was frozen", "a part is not wrapped"])
-def test_what_no_backward_pass_has_averaged_is_averaged_at_the_end_of_the_step(way: str) -> None:
-    """Each replica would go its own way, with the gradients of its own samples."""
+def test_gradients_that_no_backward_pass_averaged_are_averaged_at_the_end_of_the_step(way: str) -> None:
+    """Otherwise each replica would train on its own samples only."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         whole = model()
@@ -269,8 +269,8 @@ def test_what_no_backward_pass_has_averaged_is_averaged_at_the_end_of_the_step(w
             torch.testing.assert_close(got, expected(range(2), (1,)))
 
 
-def test_what_is_unfrozen_after_the_backward_pass_is_not_averaged_in_this_step() -> None:
-    """It has no gradient yet, and the others have been averaged."""
+def test_a_layer_unfrozen_after_the_backward_pass_is_not_averaged_in_that_step() -> None:
+    """The layer has no gradient yet, and the other gradients have already been averaged."""
 
     def train(manager: GlooManager) -> None:
         whole = model()
@@ -291,8 +291,8 @@ def test_what_is_unfrozen_after_the_backward_pass_is_not_averaged_in_this_step()
 
 
 @pytest.mark.parametrize("also_wrapped", [False, True])
-def test_of_two_wrapped_models_one_may_be_called_without_its_wrapper(also_wrapped: bool) -> None:
-    """As a discriminator is while the generator learns. What was averaged is not sent again."""
+def test_one_of_two_wrapped_models_may_be_called_without_its_wrapper(also_wrapped: bool) -> None:
+    """A GAN does this with the discriminator. Gradients that were averaged are not sent again."""
 
     def train(manager: GlooManager) -> tuple[list[torch.Tensor], list[int]]:
         whole, num_sent = model(), []
@@ -321,8 +321,8 @@ def test_of_two_wrapped_models_one_may_be_called_without_its_wrapper(also_wrappe
             assert num_sent == [1, 1, int(also_wrapped)]
 
 
-def test_a_forward_may_return_an_object_of_its_own() -> None:
-    """Averaged only in `step()`, gradients would have been clipped before, by each replica's own norm."""
+def test_a_forward_pass_may_return_a_custom_object() -> None:
+    """If averaging were deferred to `step()`, each replica would clip by its own norm first."""
 
     class Answering(nn.Module):
         def __init__(self) -> None:
@@ -344,10 +344,10 @@ def test_a_forward_may_return_an_object_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("accumulates", [False, True])
-def test_of_two_wrapped_models_that_share_a_part_only_the_one_that_is_called_gets_gradients(
+def test_only_the_called_one_of_two_models_that_share_layers_gets_gradients(
     accumulates: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With gradients of zeros the optimizer would let the other task's head decay."""
+    """With zero gradients, the optimizer would apply weight decay to the other task's head."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         whole, other_head = model(), nn.Linear(32, 1)
@@ -367,7 +367,7 @@ def test_of_two_wrapped_models_that_share_a_part_only_the_one_that_is_called_get
 
 
 class Branches(nn.Module):
-    """Each replica takes another branch; nobody takes the last."""
+    """Each replica uses a different branch, and no replica uses the last one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -382,8 +382,8 @@ class Branches(nn.Module):
 _branches = Branches()
 
 
-def test_what_any_replica_has_used_is_averaged_on_all() -> None:
-    """Otherwise the parameters of replicas that differ in their graphs drift apart; unused ones stay None."""
+def test_a_parameter_that_any_replica_used_is_averaged_on_all_replicas() -> None:
+    """Otherwise replicas with different graphs diverge. Unused parameters keep a gradient of None."""
 
     def train(manager: GlooManager) -> list[torch.Tensor | None]:
         ddp = DistributedDataParallel(manager, copy.deepcopy(_branches), find_unused_parameters=True)
@@ -407,8 +407,8 @@ def test_what_any_replica_has_used_is_averaged_on_all() -> None:
 
 
 @pytest.mark.parametrize("warm", [0, 2], ids=["first backward", "later backward"])
-def test_a_step_is_salvaged_from_the_own_gradients(warm: int) -> None:
-    """A replica dies in mid-backward: the others average the same backward again, without it."""
+def test_survivors_average_their_own_gradients_again_after_a_death(warm: int) -> None:
+    """A replica dies during the backward pass, and the others reduce the same gradients without it."""
     finish = threading.Barrier(2)
 
     def train(manager: GlooManager) -> list[torch.Tensor] | None:
@@ -419,7 +419,7 @@ def test_a_step_is_salvaged_from_the_own_gradients(warm: int) -> None:
             ddp(batch(manager.rank, step)).square().mean().backward()
         manager.begin()
         ddp.zero_grad()
-        if manager.rank == 2:  # takes part in the first bucket and is gone
+        if manager.rank == 2:  # this replica sends the first bucket and dies
             sizes = [p.numel() * 4 for p in ddp.parameters()]
             bucket = plan_buckets(sizes, [0] * len(sizes), cap=int(CAP_MB * 2**20))[0]
             engine_of(manager).reduce_bucket(
@@ -454,7 +454,7 @@ def test_a_step_is_salvaged_from_the_own_gradients(warm: int) -> None:
 
 
 def test_nothing_hangs_or_raises_in_a_step_that_has_failed() -> None:
-    """Backward ends; the vote is what tells that the step is lost, and the next one is sound."""
+    """The backward pass returns normally, the vote rejects the step, and the next step is correct."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         ddp = DistributedDataParallel(manager, model(), bucket_cap_mb=CAP_MB)
@@ -472,7 +472,7 @@ def test_nothing_hangs_or_raises_in_a_step_that_has_failed() -> None:
 
 
 def test_evaluation_starts_no_step() -> None:
-    """After the last step the peers have left: an epoch would be waited for in vain."""
+    """After the last step the peers have left, so waiting for a quorum would never end."""
     with replicas(1) as on_all:
 
         def evaluate(manager: GlooManager) -> int:
@@ -486,8 +486,8 @@ def test_evaluation_starts_no_step() -> None:
         assert on_all(evaluate) == [0]
 
 
-def test_a_model_can_be_saved_as_a_whole_and_its_mean_be_taken() -> None:
-    """Who loads it may not have ftkit; a copy of the wrapper trains nothing."""
+def test_a_wrapped_model_can_be_pickled_and_used_in_an_averaged_model() -> None:
+    """The file must load without ftkit. A copy of the wrapper does not average gradients."""
 
     def train(manager: GlooManager) -> None:
         ddp = DistributedDataParallel(manager, model())
@@ -532,7 +532,7 @@ def test_a_wrapped_model_can_be_freed_and_copied() -> None:
     [{"process_group": object()}, {"bucket_cap_mb_list": [1]}, {"mixed_precision": object()}],
     ids=" ".join,
 )
-def test_what_cannot_work_is_refused_by_name(kwargs: dict[str, Any]) -> None:
+def test_unsupported_arguments_are_refused_by_name(kwargs: dict[str, Any]) -> None:
     with (
         replicas(1) as on_all,
         pytest.raises(ConfigError, match=next(iter(kwargs))),

@@ -1,4 +1,4 @@
-"""Losses over the rows of all replicas, against one process that has the whole batch."""
+"""Losses over the rows of all replicas match one process that has the whole batch."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LENGTHS = (5, 2, 4)
 
 
 class Pairs(nn.Module):
-    """Two encoders, and a parameter whose gradient comes before theirs."""
+    """Two encoders, and a parameter whose gradient is computed before theirs."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -53,13 +53,13 @@ def loss_of(left: torch.Tensor, right: torch.Tensor, scale: torch.Tensor) -> tor
 
 
 def whole_loss(manager: ftkit.Manager, features: tuple[torch.Tensor, ...]) -> torch.Tensor:
-    """All replicas compute the same loss of all rows."""
+    """Compute the loss of all rows, which is the same on every replica."""
     left, right, scale = features
     return loss_of(ftkit.all_gather(manager, left).rows, ftkit.all_gather(manager, right).rows, scale)
 
 
 def own_loss(manager: ftkit.Manager, features: tuple[torch.Tensor, ...]) -> torch.Tensor:
-    """Each replica computes its own rows' part of it: less work where batches are large."""
+    """Compute only the loss of this replica's rows, which is cheaper for large batches."""
     left, right, scale = features
     (all_left, own), (all_right, _) = ftkit.all_gather(manager, left), ftkit.all_gather(manager, right)
     targets = torch.arange(len(all_left))[own]
@@ -74,7 +74,7 @@ def grads(module: nn.Module) -> list[torch.Tensor]:
 
 
 def alone(*steps: int) -> list[torch.Tensor]:
-    """Return the gradients of one process that has the rows of all."""
+    """Return the gradients of one process that has the rows of all replicas."""
     model = copy.deepcopy(TEMPLATE)
     for step in steps:
         everybody = [torch.cat(parts) for parts in zip(*(pairs(i, step) for i in range(3)), strict=True)]
@@ -87,7 +87,7 @@ def alone(*steps: int) -> list[torch.Tensor]:
 def test_gradients_are_those_of_one_process_with_the_whole_batch(
     replicas: Replicas, loss: Callable[..., torch.Tensor], wrapped: bool
 ) -> None:
-    """Rows of unequal number, accumulated over two backward passes."""
+    """The replicas have different numbers of rows, and accumulate over two backward passes."""
 
     def run(manager: ftkit.Manager, i: int) -> list[torch.Tensor]:
         model = copy.deepcopy(TEMPLATE)
@@ -109,7 +109,7 @@ def test_gradients_are_those_of_one_process_with_the_whole_batch(
 
 
 def test_a_replica_without_samples_adds_no_rows(replicas: Replicas) -> None:
-    """Three take six samples in the first step. In the last one there are two, and nobody takes one alone."""
+    """Three replicas share six samples in the first step. The last two samples go to one replica."""
     data = list(zip(*(torch.cat(sides) for sides in zip(pairs(0), pairs(2), strict=True)), strict=True))[:8]
 
     def run(manager: ftkit.Manager, i: int) -> list[tuple[list[int], list[torch.Tensor]]]:
@@ -137,7 +137,7 @@ def test_a_replica_without_samples_adds_no_rows(replicas: Replicas) -> None:
 
 
 def test_under_autocast_gradients_are_summed_in_full_precision(replicas: Replicas) -> None:
-    """Each replica adds a 256th, which is lost one by one beside a one in bfloat16."""
+    """Each replica adds 1/256, which bfloat16 would round away when adding it to 1."""
 
     def run(manager: ftkit.Manager, i: int) -> tuple[torch.dtype, float]:
         x = torch.ones(1, 1, requires_grad=True)
@@ -154,23 +154,23 @@ def test_under_autocast_gradients_are_summed_in_full_precision(replicas: Replica
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.int16, torch.bfloat16])
-def test_rows_of_any_dtype_come_as_they_are(replicas: Replicas, dtype: torch.dtype) -> None:
-    """Tokens, masks and labels have no gradient, but belong to the rows."""
+def test_rows_of_any_dtype_arrive_unchanged(replicas: Replicas, dtype: torch.dtype) -> None:
+    """Tokens, masks and labels have no gradient, but must be gathered with the rows."""
 
     def run(manager: ftkit.Manager, i: int) -> tuple[list[float], slice]:
         rows, own = ftkit.all_gather(manager, torch.tensor([1.0, 0.0, -0.0][i:]).to(dtype))
-        assert manager.should_commit()  # else the first one leaves while others still gather
+        assert manager.should_commit()  # otherwise the first replica leaves while others still gather
         return rows.tolist(), own
 
     expected = torch.tensor([1.0, 0.0, -0.0, 0.0, -0.0, -0.0]).to(dtype).tolist()
     assert replicas(3, run) == [(expected, slice(0, 3)), (expected, slice(3, 5)), (expected, slice(5, 6))]
 
 
-def test_replicas_that_gather_different_things_are_told(replicas: Replicas) -> None:
-    """gloo would end the process."""
+def test_replicas_that_gather_different_shapes_or_dtypes_get_an_error(replicas: Replicas) -> None:
+    """Without the check, gloo would abort the process."""
 
     def run(manager: ftkit.Manager, i: int) -> str:
-        with pytest.raises(FtkitError, match="gather different things") as caught:
+        with pytest.raises(FtkitError, match="same dtype and row shape") as caught:
             ftkit.all_gather(manager, torch.ones(2, 3 + i))
         return str(caught.value)
 
@@ -178,15 +178,15 @@ def test_replicas_that_gather_different_things_are_told(replicas: Replicas) -> N
 
 
 @pytest.mark.parametrize("before", ["forward", "second gather", "backward"])
-def test_a_member_lost_meanwhile_costs_a_step(replicas: Replicas, before: str) -> None:
-    """The survivors go on, though their rows cannot be compared with those of the lost one."""
+def test_a_death_during_the_gather_costs_one_step(replicas: Replicas, before: str) -> None:
+    """The survivors continue, although the dead replica's rows are missing."""
     all_wait = threading.Barrier(3, timeout=DEADLINE_S)
 
     def run(manager: ftkit.Manager, i: int) -> list[bool]:
         model, committed = copy.deepcopy(TEMPLATE), []
         net = ftkit.DistributedDataParallel(manager, model)
         manager.start_step()
-        while manager.num_participants() < 3:  # two may begin, and the third one come later
+        while manager.num_participants() < 3:  # two replicas may start before the third joins
             assert manager.should_commit()
             manager.start_step()
         while committed[-1:] != [True]:
@@ -215,7 +215,7 @@ def test_a_member_lost_meanwhile_costs_a_step(replicas: Replicas, before: str) -
 
 @pytest.mark.slow
 def test_sharded_groups_gather_the_rows_of_all_ranks(tmp_path: Path, etcd_url: str) -> None:
-    """Two groups of two ranks; when one group dies, the other one goes on."""
+    """Two groups have two ranks each. When one group dies, the other continues."""
     world = World(tmp_path, etcd_url, groups=2, ranks=2)
     try:
         assert max(world.run(cases.sharded)) < 1e-6

@@ -1,4 +1,4 @@
-"""Gradients averaged by plain hooks."""
+"""`replicate` and `average_gradients` average gradients without a wrapper module."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _template = nn.ModuleList(nn.Linear(6, 6) for _ in range(4))
 
 
 class Chain(nn.Module):
-    """Uses the layers it is told to, so that replicas can differ."""
+    """Uses only the layers that the caller selects, so that replicas can have different graphs."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ class Chain(nn.Module):
 
 ALL = (0, 1, 2, 3)
 BUCKET = 100
-"""Holds the weight and the bias of one layer: 42 elements."""
+"""The bucket size that holds one layer's weight and bias, which have 42 elements."""
 
 
 def batch(rank: int, step: int = 0) -> torch.Tensor:
@@ -62,7 +62,7 @@ def mean(*uses: tuple[int, ...], steps: tuple[int, ...] = (0,)) -> list[torch.Te
 
 @pytest.mark.parametrize("to_none", [True, False])
 def test_replicas_with_different_graphs_average_the_same_buckets(to_none: bool) -> None:
-    """Who does not use a parameter takes part with zeros, and gets its average like the others."""
+    """A replica that does not use a parameter contributes zeros, and still receives the average."""
     uses = ((0, 1, 3), (3, 2, 0))
 
     def train(manager: GlooManager) -> list[list[torch.Tensor]]:
@@ -85,7 +85,7 @@ def test_replicas_with_different_graphs_average_the_same_buckets(to_none: bool) 
 
 
 def test_accumulated_gradients_are_averaged_once() -> None:
-    """Also those of parameters that only the accumulated passes have used."""
+    """This includes parameters that only the accumulating passes have used."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         module = Chain()
@@ -105,8 +105,8 @@ def test_accumulated_gradients_are_averaged_once() -> None:
             torch.testing.assert_close(got, [a + b for a, b in zip(first, second, strict=True)])
 
 
-def test_gradients_are_averaged_after_a_backward_pass_that_knew_of_nobody() -> None:
-    """The loop may be somebody else's, who takes no other model than his own."""
+def test_average_gradients_works_after_a_backward_pass_without_hooks() -> None:
+    """A third-party loop may not accept a wrapped model."""
     uses = ((0, 1, 3), (3, 2, 0))
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
@@ -121,8 +121,8 @@ def test_gradients_are_averaged_after_a_backward_pass_that_knew_of_nobody() -> N
             torch.testing.assert_close(got, mean(*uses))
 
 
-def test_no_buffer_but_the_first_outlives_its_backward_pass() -> None:
-    """Else a copy of all gradients lies beside the optimizer's step, and one more for each micro-batch."""
+def test_only_the_first_bucket_keeps_its_memory_after_the_backward_pass() -> None:
+    """Otherwise a copy of all gradients would exist during the update, and one more per micro-batch."""
 
     def train(manager: GlooManager) -> None:
         module = Chain()
@@ -141,14 +141,15 @@ def test_no_buffer_but_the_first_outlives_its_backward_pass() -> None:
         assert len(buffers) == 8
         first = buffers[0]()
         assert first is buffers[4]()
-        wait_until(lambda: {id(buffer()) for buffer in buffers} == {id(first), id(None)})  # gloo is soon done
+        # Gloo releases its references shortly.
+        wait_until(lambda: {id(buffer()) for buffer in buffers} == {id(first), id(None)})
 
     with replicas(2) as on_all:
         on_all(train)
 
 
-def test_memory_that_a_lost_step_may_still_write_to_is_not_used_again() -> None:
-    """Else the late end of an old reduction would be in the next step's gradients."""
+def test_memory_that_a_failed_step_may_still_write_to_is_not_reused() -> None:
+    """Otherwise a late write of the old reduction could corrupt the next step's gradients."""
     [bucket] = cut_buckets([*torch.nn.Linear(2, 2).parameters()])
     first = bucket.fill()
     bucket.free(is_lost=False)
@@ -157,8 +158,8 @@ def test_memory_that_a_lost_step_may_still_write_to_is_not_used_again() -> None:
     assert bucket.fill() is not first
 
 
-def test_several_backwards_in_a_step_add_up() -> None:
-    """The second starts from gradients that are averages already and live in the buckets."""
+def test_several_backward_passes_in_a_step_add_up() -> None:
+    """The second pass starts from gradients that are already averaged and stored in the buckets."""
 
     def train(manager: GlooManager) -> list[torch.Tensor]:
         module = Chain()
@@ -173,7 +174,7 @@ def test_several_backwards_in_a_step_add_up() -> None:
             torch.testing.assert_close(got, mean(ALL, ALL, steps=(0, 1)))
 
 
-def test_a_backward_that_raised_leaves_no_trace() -> None:
+def test_a_backward_pass_that_raised_does_not_affect_the_next_one() -> None:
     class Raises(torch.autograd.Function):
         @staticmethod
         def forward(ctx: object, x: torch.Tensor) -> torch.Tensor:
@@ -200,7 +201,7 @@ def test_a_backward_that_raised_leaves_no_trace() -> None:
             torch.testing.assert_close(got, mean(ALL, ALL))
 
 
-def test_a_step_is_salvaged_from_the_own_gradients() -> None:
+def test_survivors_average_their_own_gradients_again_after_a_death() -> None:
     met = threading.Barrier(2)
 
     def train(manager: GlooManager) -> list[torch.Tensor] | None:
@@ -237,8 +238,8 @@ def test_a_step_is_salvaged_from_the_own_gradients() -> None:
     torch.testing.assert_close(second, first, rtol=0, atol=0)
 
 
-def test_gradients_lie_in_memory_as_their_parameters_do() -> None:
-    """Fused optimizers refuse, or copy, what is laid out differently."""
+def test_gradients_have_the_memory_layout_of_their_parameters() -> None:
+    """Fused optimizers reject or copy gradients that have a different layout."""
     conv = nn.Conv2d(4, 4, 3).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     template = nn.Sequential(conv, nn.Conv2d(4, 4, 3))
 
@@ -265,8 +266,8 @@ def test_removed_hooks_average_nothing() -> None:
         assert on_all(train) == [[]]
 
 
-def test_what_is_frozen_later_gets_no_gradient() -> None:
-    """With one of zeros, the optimizer would let it decay."""
+def test_a_parameter_that_is_frozen_later_gets_no_gradient() -> None:
+    """With a zero gradient, the optimizer would apply weight decay to it."""
 
     def train(manager: GlooManager) -> list[bool]:
         module = Chain()
@@ -280,8 +281,8 @@ def test_what_is_frozen_later_gets_no_gradient() -> None:
         assert on_all(train) == [[False, False, True, True, False, False, False, False]]
 
 
-def test_what_is_unfrozen_later_is_averaged() -> None:
-    """Also when nothing else is trained; a replica that begins afterwards sends the same buckets."""
+def test_a_parameter_that_is_unfrozen_later_is_averaged() -> None:
+    """This holds even if nothing else is trained. A replica that starts later sends the same buckets."""
     phases = ((2, 3), (0, 1), (1, 2), ALL)
 
     def train(manager: GlooManager) -> list[list[torch.Tensor | None]]:
@@ -308,7 +309,7 @@ def test_what_is_unfrozen_later_is_averaged() -> None:
 
 
 def test_parameters_that_were_replaced_are_noticed() -> None:
-    """Their hooks are gone: the replicas would part without a word."""
+    """The new parameters have no hooks, so the replicas would diverge silently."""
 
     def train(manager: GlooManager) -> None:
         module = nn.Linear(2, 2, device="meta")
@@ -322,7 +323,7 @@ def test_parameters_that_were_replaced_are_noticed() -> None:
 
 
 def test_the_experts_of_a_block_are_gathered_with_it() -> None:
-    """Ranks would wait in vain for one whose samples do not need an expert, and so do not gather it."""
+    """Otherwise ranks would wait forever for a rank that skips an expert and does not gather it."""
 
     def blocks() -> nn.ModuleList:
         experts = (nn.ModuleList(nn.Linear(2, 2) for _ in range(4)) for _ in range(2))
@@ -350,7 +351,7 @@ def leave_out_what_is_not_used(patch: pytest.MonkeyPatch) -> None:
 def test_order_and_size_of_buckets_do_not_depend_on_the_graph(
     bug: Callable[[pytest.MonkeyPatch], None] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """H4: another replica may be at another one; the check sees a bug that makes them differ."""
+    """H4: replicas may run different graphs. The test also detects a planted bug that breaks this."""
     if bug is not None:
         bug(monkeypatch)
 

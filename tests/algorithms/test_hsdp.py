@@ -1,4 +1,4 @@
-"""Sharded models averaged over replica groups, against one process that has all samples."""
+"""Sharded models that are averaged over replica groups match one process that has all samples."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_averages_are_those_of_one_process_with_all_samples(
 
 
 @pytest.mark.slow
-def test_sums_may_have_another_precision_than_gradients(world: World) -> None:
+def test_gradients_can_be_summed_in_another_dtype(world: World) -> None:
     assert set(world.run(cases.summed_in, None)) == {1 + 2**-10}
     assert set(world.run(cases.summed_in, torch.bfloat16)) == {1.0}
 
@@ -51,17 +51,17 @@ def test_sums_may_have_another_precision_than_gradients(world: World) -> None:
     ],
 )
 @pytest.mark.slow
-def test_what_cannot_be_averaged_or_healed_is_refused_by_name(
+def test_models_that_cannot_be_averaged_or_healed_are_refused_by_name(
     world: World, use: Callable[..., Any], make: Callable[[], Any], why: str
 ) -> None:
-    """The process group of the last two has ranks that are groups of their own."""
+    """In the last two cases, the process group spans ranks that are separate replica groups."""
     assert all(why in text for text in world.run(cases.refusal, use, make, group_world_size=1, group_rank=0))
 
 
 @pytest.mark.parametrize("way", [cases.by_no_sync, cases.by_no_all_reduce, cases.by_no_gradient_sync])
 @pytest.mark.slow
 def test_micro_batches_are_averaged_once(world: World, way: Callable[..., Any]) -> None:
-    """FSDP2's own switches mean what they mean in torch's HSDP."""
+    """FSDP2's own switches have the same effect as in torch's HSDP."""
     for apart, early in world.run(cases.micro_batches, way):
         assert apart < 1e-6
         assert early == 0
@@ -74,7 +74,7 @@ def test_micro_batches_are_averaged_once(world: World, way: Callable[..., Any]) 
 def test_a_pipelines_stages_are_averaged_after_its_schedule(
     world: World, schedule: type[Any], sharded: bool
 ) -> None:
-    """Gradients of FSDP2 come outside of autograd there, and are scaled afterwards."""
+    """In a pipeline, FSDP2 produces gradients outside of autograd, and the schedule scales them later."""
     for distances in world.run(cases.pipeline, schedule, sharded):
         assert max(distances) < 1e-6, distances
 
@@ -86,7 +86,7 @@ def test_a_pipelines_stages_are_averaged_after_its_schedule(
 def test_a_rank_does_not_wait_for_other_groups_within_its_backward_pass(
     world: World, tmp_path: Path, bug: Callable[..., None], patience_s: float, ready: bool
 ) -> None:
-    """H1: the ranks of its own group wait for it in there, in collectives of the user's."""
+    """H1: during the pass, the other ranks of its group wait for it in the script's collectives."""
     found = world.run(cases.planted, bug, cases.wait_for_the_other_group, tmp_path / "told", patience_s)
     assert all(found) == ready
 
@@ -95,10 +95,10 @@ def test_a_rank_does_not_wait_for_other_groups_within_its_backward_pass(
     ("bug", "intact"), [(cases.no_bug, True), (cases.averages_are_always_handed_out, False)]
 )
 @pytest.mark.slow
-def test_a_lost_step_leaves_the_own_gradients(
+def test_a_failed_step_leaves_the_groups_own_gradients_in_place(
     tmp_path: Path, etcd_url: str, bug: Callable[..., None], intact: bool
 ) -> None:
-    """H3: they are finite if training is, so a script that stops on a NaN does not stop for a neighbour."""
+    """H3: the gradients stay finite, so a script that stops on NaN does not stop when a peer dies."""
     world = World(tmp_path, etcd_url, groups=2, ranks=2)
     try:
         *survivors, _, _ = world.run(cases.planted, bug, cases.lose_a_group, tmp_path, True)
@@ -119,8 +119,8 @@ def test_the_step_in_which_a_group_dies_is_committed_by_the_others(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_backward_pass_that_broke_off_costs_one_step(tmp_path: Path, etcd_url: str) -> None:
-    """The others wait for its later buckets: whatever comes in their place would be added to them."""
+def test_an_interrupted_backward_pass_costs_one_step(tmp_path: Path, etcd_url: str) -> None:
+    """The peers wait for its remaining buckets, and would add any other tensor to their gradients."""
     world = World(tmp_path, etcd_url, groups=2, ranks=1)
     try:
         for go_on, report in ((True, False), (True, True), (False, False), (False, True)):
@@ -132,19 +132,19 @@ def test_a_backward_pass_that_broke_off_costs_one_step(tmp_path: Path, etcd_url:
         world.close()
 
 
-def test_one_call_shards_the_blocks_one_by_one_and_averages(world: World) -> None:
+def test_fully_shard_shards_each_block_and_averages(world: World) -> None:
     found = world.run(cases.shard_in_one_call)
     assert [sorted(sizes) for sizes, _ in found] == [[4, 4, 5]] * 4
     assert [writes for _, writes in found] in ([True, True, False, False], [False, False, True, True])
 
 
 def test_a_parameter_that_a_pipeline_does_not_use_counts_as_zeros(world: World) -> None:
-    """Its gradient never comes, and the others must not wait for it."""
+    """Its gradient never arrives, and the other gradients must not wait for it."""
     assert world.run(cases.forgotten_parameter) == [[0.0] * 3] * 4
 
 
 @pytest.mark.slow
-def test_ranks_of_one_mesh_split_samples_and_others_read_the_same(world: World) -> None:
+def test_ranks_of_the_data_mesh_split_the_samples_and_other_ranks_read_the_same_ones(world: World) -> None:
     split = world.run(cases.read, True)
     assert len({i for samples in split for i in samples}) == 16
     first, second, third, fourth = world.run(cases.read, False)
@@ -160,21 +160,21 @@ def test_ranks_of_one_mesh_split_samples_and_others_read_the_same(world: World) 
         (heal_cases.live_state, torch.optim.SGD),
         (heal_cases.state_by_torch, torch.optim.AdamW),
         (heal_cases.state_by_torch, torch.optim.SGD),
-        (heal_cases.whole_state, torch.optim.AdamW),  # torch itself cannot load a whole state without tensors
+        (heal_cases.whole_state, torch.optim.AdamW),  # torch cannot load a full state that has no tensors
     ],
 )
 @pytest.mark.slow
-def test_a_group_that_joins_holds_the_bits_of_the_others(
+def test_a_joining_group_gets_a_bit_identical_state(
     world: World, tmp_path: Path, callbacks: Callable[..., Any], kind: type[torch.optim.Optimizer]
 ) -> None:
-    """Weights and moments, whatever the way in which the script saves them; without initial weights."""
+    """This covers weights and moments, every way of saving them, and a joiner without initial weights."""
     first, second, *joined = world.run(heal_cases.join, tmp_path, callbacks, kind)
     assert joined == [first, second]
 
 
 @pytest.mark.slow
 def test_ranks_of_a_group_load_the_state_together_or_not_at_all(world: World, tmp_path: Path) -> None:
-    """H5: a callback may use the group's collectives, and would wait there for a rank that has no state."""
+    """H5: a callback may use the group's collectives, and would hang if one rank did not call it."""
     join = (heal_cases.join, tmp_path, heal_cases.load_together, torch.optim.SGD)
     first, second, *joined = world.run(cases.planted, heal_cases.one_rank_receives_nothing, *join)
     assert joined == [first, second]
@@ -183,7 +183,7 @@ def test_ranks_of_a_group_load_the_state_together_or_not_at_all(world: World, tm
 @pytest.mark.slow
 @pytest.mark.extended
 def test_tensor_parallelism_under_fsdp_is_averaged_and_healed(tmp_path: Path, etcd_url: str) -> None:
-    """Two groups of 2 x 2 ranks: both cut along one dimension."""
+    """Two groups have 2 x 2 ranks each, and FSDP and tensor parallelism shard the same dimension."""
     world = World(tmp_path, etcd_url, groups=2, ranks=4)
     try:
         for distances in world.run(cases.gradients, cases.shard_by_tensors_and_fsdp, 4, (1, 1)):
@@ -200,8 +200,10 @@ def test_tensor_parallelism_under_fsdp_is_averaged_and_healed(tmp_path: Path, et
         world.close()
 
 
-def test_a_checkpoint_of_torchs_holds_the_local_training_of_each_rank(tmp_path: Path, etcd_url: str) -> None:
-    """torch keeps what has one name on all ranks once; the global parameters and the data must go on."""
+def test_a_distributed_checkpoint_keeps_the_local_training_state_of_each_rank(
+    tmp_path: Path, etcd_url: str
+) -> None:
+    """torch saves a key that all ranks share only once. Global parameters and data must still resume."""
     world = World(tmp_path, etcd_url, groups=1, ranks=2)
     try:
         before, after = (world.run(cases.train_locally, tmp_path / "checkpoint") for _ in range(2))

@@ -1,4 +1,4 @@
-"""Several steps of a schedule before one update; `test_parallel.py` has pipelines of several ranks."""
+"""A schedule may run several steps before one update. `test_parallel.py` tests multi-rank pipelines."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 import ftkit
 from ftkit.errors import FtkitError
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # torch's, of a pipeline with one stage
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # torch warns about a pipeline with one stage
 
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[Any]:
-    """A manager, a weight of zeros, its optimizer, and what makes a schedule of two micro-batches."""
+    """Provide a manager, a zero weight, its optimizer, and a factory for schedules of two micro-batches."""
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     model = torch.nn.Linear(4, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
@@ -36,7 +36,7 @@ def alone(tmp_path: Path) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("scales", [False, True])
-def test_all_batches_of_a_step_count_alike_or_the_script_is_told(
+def test_all_batches_of_a_step_have_equal_weight_or_a_warning_is_logged(
     alone: Any, scales: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager, weight, steps, make = alone
@@ -51,7 +51,7 @@ def test_all_batches_of_a_step_count_alike_or_the_script_is_told(
 
 
 @pytest.mark.skipif(torch.__version__ < "2.15", reason="schedules keep nothing back before")
-def test_gradients_that_are_kept_back_are_not_taken_for_zeros(alone: Any) -> None:
+def test_deferred_gradients_are_not_treated_as_zeros(alone: Any) -> None:
     _, _, steps, make = alone
     make().step(torch.eye(4), target=torch.eye(4), finalize_gradients=False)
     with pytest.raises(FtkitError, match="finalize_gradients"):

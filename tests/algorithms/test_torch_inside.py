@@ -1,4 +1,4 @@
-"""What ftkit leans on inside of torch: these tests say what a release has changed (H7)."""
+"""These tests show which undocumented torch behaviour a new release has changed (H7)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ALGORITHMS = Path(__file__).resolve().parents[2] / "ftkit" / "algorithms"
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[None]:
-    """A process group of this process."""
+    """Create a process group that contains only this process."""
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     try:
         yield
@@ -36,7 +36,7 @@ def alone(tmp_path: Path) -> Iterator[None]:
 
 
 def test_fsdp_calls_the_hooks_of_its_shards_in_the_backward_pass_or_in_its_last_callback(alone: None) -> None:
-    """The embedding's come last, as its input needs no gradient; a callback of a callback is later still."""
+    """The embedding's hook is last, because its input needs no gradient. A nested callback runs later."""
     model = nn.Sequential(nn.Embedding(5, 4), nn.Linear(4, 4))
     for layer in model:
         fully_shard(layer)
@@ -60,7 +60,7 @@ def test_fsdp_calls_the_hooks_of_its_shards_in_the_backward_pass_or_in_its_last_
     assert backward_id() == OUTSIDE
 
 
-def test_fsdp_calls_the_hooks_of_what_is_unfrozen_later(alone: None) -> None:
+def test_fsdp_calls_the_hooks_of_parameters_that_are_unfrozen_later(alone: None) -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[0].requires_grad_(False)
     fully_shard(model)
@@ -72,8 +72,8 @@ def test_fsdp_calls_the_hooks_of_what_is_unfrozen_later(alone: None) -> None:
     assert len(seen) == 1
 
 
-def test_the_switches_of_fsdp_are_seen(alone: None) -> None:
-    """On a mesh of one dimension the first has no effect of its own."""
+def test_the_gradient_sync_switches_of_fsdp_can_be_read(alone: None) -> None:
+    """On a one-dimensional mesh, the first switch has no effect in torch itself."""
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     fully_shard(model[0])
     fully_shard(model)
@@ -87,7 +87,7 @@ def test_the_switches_of_fsdp_are_seen(alone: None) -> None:
 
 
 def private_uses(source: str) -> list[str]:
-    """Return what a module uses of torch whose name begins with an underscore."""
+    """Return the names with a leading underscore that a module uses from torch."""
     found = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom | ast.Import):
@@ -102,7 +102,7 @@ def private_uses(source: str) -> list[str]:
     return found
 
 
-def test_one_file_uses_what_torch_does_not_document() -> None:
+def test_only_one_file_uses_undocumented_parts_of_torch() -> None:
     for path in ALGORITHMS.glob("*.py"):
         if path.name != "torch_inside.py":
             assert not private_uses(path.read_text()), path.name

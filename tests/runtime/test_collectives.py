@@ -1,4 +1,4 @@
-"""The collectives of a step end for whoever waits for them, however they are waited for."""
+"""Every way of waiting for a step's collectives returns."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.conftest import wait_until
 
 
 class GlooLikeWork(Work):
-    """A work that ends as gloo's does: first its future, with all that hangs on it, and only then itself."""
+    """A work that completes as gloo's does: first its future with all callbacks, and then the work itself."""
 
     def __init__(self, tensor: torch.Tensor) -> None:
         super().__init__()
@@ -57,7 +57,7 @@ def reduce(collectives: Collectives) -> Collective:
 
 
 def test_a_future_that_is_taken_while_its_collective_is_in_flight_completes() -> None:
-    """Its callback runs on the backend's thread, which must not wait there for the end of its own work."""
+    """The callback runs on the backend's thread, and must not wait there for its own work to complete."""
     collectives, works = begin()
     future = reduce(collectives).get_future()
     backend = threading.Thread(target=works[0].end, daemon=True)
@@ -66,8 +66,8 @@ def test_a_future_that_is_taken_while_its_collective_is_in_flight_completes() ->
     assert future.done()
 
 
-def test_a_collective_that_was_kept_back_while_the_members_changed_ends() -> None:
-    """The script waits for it before backward has begun: there is no bucket that would bring it along."""
+def test_a_collective_that_was_queued_during_a_membership_change_completes() -> None:
+    """The script waits for it before the backward pass, so no bucket would collect it."""
     collectives, works = begin()
     collectives.pause()
     call = reduce(collectives)
@@ -81,7 +81,7 @@ def test_a_collective_that_was_kept_back_while_the_members_changed_ends() -> Non
 
 
 class Ended:
-    """The session of a work on a device: it says what has become of it."""
+    """A fake session that reports the outcome of a work on a device."""
 
     def __init__(self) -> None:
         self.error: GroupError | None = None
@@ -95,18 +95,18 @@ class Ended:
         return GroupError(message)
 
     def ended(self, work: Work) -> None:
-        """Nobody counts."""
+        """Do nothing; these tests do not count works."""
 
 
 class OnDevice(GlooLikeWork):
-    """A work as NCCL's: only the device waits for it."""
+    """A work that behaves like NCCL's: only the device waits for it."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         assert timeout is None, "torch would abort the communicator"
         return True
 
     def synchronize(self) -> None:
-        """Order a stream."""
+        """Make a stream wait, without blocking the CPU."""
 
 
 def begin_on_device() -> tuple[Collectives, list[OnDevice], Ended, list[Exception]]:
@@ -120,7 +120,7 @@ def begin_on_device() -> tuple[Collectives, list[OnDevice], Ended, list[Exceptio
 
     def failed(error: Exception) -> None:
         errors.append(error)
-        collectives.fail()  # as the salvager, once a result has been handed out
+        collectives.fail()  # as the salvager does once a result has been released
 
     collectives = Collectives(launch, failed)
     collectives.begin()
@@ -133,8 +133,8 @@ def ends_a_step(collectives: Collectives) -> threading.Thread:
     return thread
 
 
-def test_a_result_on_a_device_is_handed_out_in_its_order_and_the_step_ends_when_it_is_there() -> None:
-    """The script goes on while the device works; only the vote must know how the reduction has ended."""
+def test_a_device_result_is_released_in_stream_order_and_the_step_waits_for_it() -> None:
+    """The script continues while the device works. Only the vote needs the outcome of the reduction."""
     collectives, works, _, errors = begin_on_device()
     assert reduce(collectives).wait()
     assert reduce(collectives).get_future().done()
@@ -151,8 +151,8 @@ def test_a_result_on_a_device_is_handed_out_in_its_order_and_the_step_ends_when_
     assert not errors
 
 
-def test_a_step_is_lost_whose_reduction_is_aborted_after_its_result_was_handed_out() -> None:
-    """What is in the tensor then is anything, though torch says that the work is completed."""
+def test_a_step_fails_if_a_reduction_is_aborted_after_its_result_was_released() -> None:
+    """The tensor's contents are then undefined, although torch reports the work as completed."""
     collectives, works, session, errors = begin_on_device()
     assert reduce(collectives).wait()
     ending = ends_a_step(collectives)
@@ -165,7 +165,7 @@ def test_a_step_is_lost_whose_reduction_is_aborted_after_its_result_was_handed_o
 
 
 def test_the_end_of_a_backward_pass_waits_for_the_device() -> None:
-    """Until then the own gradients are there, from which the survivors of a death can reduce again."""
+    """Until then the replica's own gradients exist, so the survivors of a death can reduce them again."""
     collectives, works, _, _ = begin_on_device()
 
     def bucket(*, last: bool) -> Collective:

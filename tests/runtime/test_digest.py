@@ -1,4 +1,4 @@
-"""One number for all that replicas must hold alike: no flipped bit leaves it as it was."""
+"""The digest of the replicated state changes whenever a bit flips."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from ftkit.runtime.digest import WRAP, digest, total
 
 ODD = 20_001
-"""Elements of a tensor that is summed by itself, and whose bytes are no whole number of words."""
+"""The size of a tensor that is summed on its own, and whose bytes are not a multiple of eight."""
 
 
 def build(dtype: torch.dtype = torch.float32) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
@@ -38,7 +38,7 @@ def flip(tensor: torch.Tensor, bit: int) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 def test_of_a_thousand_flipped_bits_at_most_one_goes_unnoticed(dtype: torch.dtype) -> None:
-    """In weights and moments, whatever their size; each tensor gets its share, however small it is."""
+    """Bits flip in weights and moments, and every tensor is hit equally often, whatever its size."""
     rng = random.Random(1)
     model, optimizer = build(dtype)
     found = tensors(model, optimizer)
@@ -54,8 +54,8 @@ def test_of_a_thousand_flipped_bits_at_most_one_goes_unnoticed(dtype: torch.dtyp
     assert unnoticed <= 1
 
 
-def test_what_may_differ_between_replicas_does_not_count() -> None:
-    """BatchNorm's averages, the layout in memory, and whether an optimizer has created its state yet."""
+def test_state_that_may_differ_between_replicas_is_not_hashed() -> None:
+    """This covers BatchNorm statistics, memory layout, and optimizer state that is not created yet."""
     model, optimizer = build()
     before = digest(model.parameters(), [optimizer])
     model[1].running_mean += 1  # type: ignore[index, operator]
@@ -71,15 +71,15 @@ def test_what_may_differ_between_replicas_does_not_count() -> None:
     assert digest(model.parameters(), [fresh]) == empty
 
 
-def test_a_view_that_begins_within_a_word_can_be_summed() -> None:
+def test_a_view_at_an_unaligned_offset_can_be_summed() -> None:
     """Parameters may be views into one flat buffer."""
     memory = torch.rand(ODD + 1)
     assert digest([memory[1:]], []) == digest([memory[1:].clone()], [])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
-def test_the_parts_of_a_tensor_add_up_to_one_number_however_it_is_divided(dtype: torch.dtype) -> None:
-    """Groups with different numbers of ranks compare what they hold by it."""
+def test_the_total_of_a_tensor_does_not_depend_on_how_it_is_sharded(dtype: torch.dtype) -> None:
+    """Groups with different numbers of ranks compare their states with this total."""
     whole = torch.randn(1001, 3).to(dtype)
     expected = total([whole], [], lambda *_: True)
     for ranks in (2, 3, 5):
@@ -93,8 +93,8 @@ def test_the_parts_of_a_tensor_add_up_to_one_number_however_it_is_divided(dtype:
     assert total([whole], [], lambda *_: False) == 0, "another rank speaks for it"
 
 
-def test_a_bit_more_in_a_weight_does_not_hide_one_less_in_a_moment() -> None:
-    """A moment that is one bit off changes the weight by as little."""
+def test_opposite_bit_flips_in_a_weight_and_a_moment_do_not_cancel_out() -> None:
+    """An error of one bit in a moment can change the weight by one bit as well."""
     model, optimizer = build()
     before = digest(model.parameters(), [optimizer])
     weight = model[2].weight.detach()

@@ -1,4 +1,4 @@
-"""Replicas that drift apart are noticed and healed, whatever has made them differ."""
+"""Replicas that diverge are detected and healed, whatever the cause."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EVERY = 20
 
 
 def notes(etcd_url: str, job: str) -> dict[str, str]:
-    """Return what `ftkit status` notes of each member."""
+    """Return the note that `ftkit status` shows for each member."""
     settings = Settings.resolve({}, etcd=etcd_url, job=job)
     with open_etcd(settings) as etcd:
         found = report(read(etcd, job), settings.policy(), now=time.monotonic(), wall=time.time())
@@ -26,10 +26,10 @@ def notes(etcd_url: str, job: str) -> dict[str, str]:
 
 
 def check_equal(c: Cluster, groups: list[Group]) -> None:
-    """After the last heal all hold one state under each version, to the end; and nobody has ended before."""
+    """Check that all replicas agree on every version after the last heal, and that none exited early."""
     healed = max(event["at"] for g in groups for event in g.events("drifted"))
     c.wait_together(groups, since=healed)
-    ends = c.finish(groups)  # who sees the sign to end a moment later may make one more step
+    ends = c.finish(groups)  # a replica that sees the stop signal later may make one more step
     assert len({(end["step"], end["hash"]) for end in ends}) == len({end["step"] for end in ends})
     seen: dict[str, str] = {}
     for row in (row for g in groups for row in g.commits(healed)):
@@ -40,7 +40,7 @@ def check_equal(c: Cluster, groups: list[Group]) -> None:
 def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
     cluster: MakeCluster, etcd_url: str, job: str
 ) -> None:
-    """In a weight and, later, in the optimizer's state: within the interval, at the cost of a step each."""
+    """A bit flips in a weight and later in the optimizer state. Each is found in time and costs one step."""
     c = cluster(etcd_url, digest_every=EVERY, stats_interval=0.2, min_replicas=3)
     flips = ("--flip-weight-at", 33, "--flip-moment-at", 73)
     groups = [c.start(f"trainer-{i}", *(flips if i == 1 else ())) for i in range(3)]
@@ -59,10 +59,13 @@ def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
 
 
 @pytest.mark.slow
-def test_of_two_replicas_the_one_that_has_trained_longer_is_kept(cluster: MakeCluster, etcd_url: str) -> None:
-    """A script reads the step before `zero_grad`, in which a joiner is healed, and sets its rate by it.
+def test_the_state_of_the_replica_that_has_trained_longer_wins_a_tie(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """The script sets its learning rate from a step number that it read before the heal in `zero_grad`.
 
-    The joiner makes one wrong step, and is found out right after that, not only when the next turn has come.
+    The joiner makes one wrong update, which is detected in the next step and not only at the next periodic
+    comparison.
     """
     c = cluster(etcd_url, digest_every=10**6)
     first = c.start("trainer-1", "--early-rate")
@@ -80,13 +83,13 @@ def test_of_two_replicas_the_one_that_has_trained_longer_is_kept(cluster: MakeCl
     ("arguments", "told"),
     [
         (("--plain", "--forget"), "the model is not wrapped"),
-        (("--pass-by",), "Call that, not the module inside"),
+        (("--pass-by",), "Call the wrapper and not the module inside"),
     ],
 )
-def test_a_model_whose_wrapper_is_forgotten_is_trained_on_averages_all_the_same(
+def test_an_unwrapped_model_is_still_trained_on_averaged_gradients(
     cluster: MakeCluster, etcd_url: str, arguments: tuple[str, ...], told: str
 ) -> None:
-    """Else each replica would go its own way, with the gradients of its own samples."""
+    """Otherwise each replica would train on its own samples only."""
     c = cluster(etcd_url, digest_every=0)
     groups = c.start_all(2, *arguments)
     c.finish(groups)

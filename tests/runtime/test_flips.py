@@ -1,4 +1,4 @@
-"""Bits that flip in one of three replicas, by the hundred, anywhere in what all must hold alike."""
+"""Flip hundreds of bits anywhere in the replicated state of one of three replicas."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ EVERY = 3
 
 
 def become_of(flip: dict, groups: list[Group], noticed: set[int]) -> str:
-    """Say what has become of a flipped bit when the next turn to compare has come."""
+    """Return the outcome of a bit flip at the next comparison of states."""
     turn = -(-flip["step"] // EVERY) * EVERY
     if noticed & {*range(flip["step"], turn + 1)}:
         return "noticed"
@@ -23,7 +23,7 @@ def become_of(flip: dict, groups: list[Group], noticed: set[int]) -> str:
 
 
 def flip_bits(c: Cluster, number: int, timeout_s: float, *which: object) -> dict[str, int]:
-    """Let so many bits flip in one of three replicas; return how many went which way."""
+    """Flip `number` bits in one of three replicas, and count the outcomes."""
     c.trainer = Path(__file__).with_name("flipping_trainer.py")
     steps = 2 * EVERY * (number + 1)
     groups = [c.start(f"trainer-{i}", "--steps", steps) for i in (0, 2)]
@@ -45,10 +45,10 @@ def flip_bits(c: Cluster, number: int, timeout_s: float, *which: object) -> dict
 
 @pytest.mark.timeout(200)  # 150 steps and 25 heals, on a machine that may be busy
 @pytest.mark.slow
-def test_a_bit_that_makes_a_number_huge_does_not_spoil_the_others_state(
+def test_a_flip_that_makes_a_number_huge_does_not_corrupt_the_other_replicas(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
-    """The highest one of an exponent: the average gradients become infinite, which is looked into at once."""
+    """Flipping the top exponent bit makes the averages infinite, which triggers a comparison at once."""
     found = flip_bits(cluster(etcd_url, digest_every=EVERY, min_replicas=3), 25, 190.0, "--bit", 30)
     assert found["unnoticed"] == 0
 

@@ -1,4 +1,4 @@
-"""Host buffers on the way to a device. All tensors seem to be on one here."""
+"""State reaches a device through host buffers. These tests treat every tensor as a device tensor."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KB = 1024
 
 
 class Copies:
-    """What is copied to the device that all tensors seem to be on: it can be held up, or fail."""
+    """Records the copies to the pretended device, and can delay them or make them fail."""
 
     def __init__(self) -> None:
         self.go = threading.Event()
@@ -31,7 +31,7 @@ class Copies:
         self.fail = False
         self.num_begun = self.num_done = self.num_bytes = 0
         self.rings: list[Ring] = []
-        """That of each fetch."""
+        """The ring of each fetch."""
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def test_a_few_buffers_are_enough_for_many_chunks() -> None:
     assert ring.num_buffers == 1
 
 
-def test_parts_of_one_chunk_share_a_buffer_and_go_to_several_places() -> None:
+def test_parts_of_one_chunk_share_a_buffer_and_go_to_several_tensors() -> None:
     ring = Ring(8)
     ring.buffer(5)[:3] = 1
     ring.buffer(5)[3:] = 2
@@ -95,7 +95,7 @@ def test_parts_of_one_chunk_share_a_buffer_and_go_to_several_places() -> None:
     assert other.tolist() == [2] * 5
 
 
-def test_chunks_that_wait_for_the_rest_of_their_bytes_do_not_hold_up_the_stream_that_brings_it() -> None:
+def test_incomplete_chunks_do_not_block_the_stream_that_would_complete_them() -> None:
     ring = Ring(8)
     kept = [ring.buffer(chunk) for chunk in range(RING + 1)]
     assert len({buffer.data_ptr() for buffer in kept}) == RING + 1
@@ -134,7 +134,7 @@ def test_a_file_is_read_through_the_ring_too(assert_same: Same, copies: Copies) 
     assert copies.rings[0].num_buffers <= RING
 
 
-def test_what_goes_to_a_device_comes_over_http_also_where_there_is_a_group(
+def test_device_tensors_are_fetched_over_http_even_if_a_process_group_exists(
     assert_same: Same, copies: Copies
 ) -> None:
     job = Job(3)
@@ -147,7 +147,7 @@ def test_what_goes_to_a_device_comes_over_http_also_where_there_is_a_group(
         job.close()
 
 
-def test_a_flipped_bit_is_not_even_copied(
+def test_a_corrupt_chunk_is_not_copied_to_the_device(
     make_transport: Make, make_proxy: MakeProxy, assert_same: Same, copies: Copies
 ) -> None:
     source = make_transport(chunk_bytes=64 * KB)
@@ -165,7 +165,7 @@ def test_a_flipped_bit_is_not_even_copied(
     assert copies.num_bytes == nbytes(state())  # each chunk once
 
 
-def test_after_an_abort_nobody_writes_into_the_destination_any_more(
+def test_nothing_writes_to_the_destination_after_an_abort(
     make_transport: Make, copies: Copies, wait_until: WaitUntil
 ) -> None:
     source, joiner = make_transport(chunk_bytes=64 * KB), make_transport()
@@ -186,7 +186,7 @@ def test_after_an_abort_nobody_writes_into_the_destination_any_more(
     wait_until(lambda: copies.num_begun > 0, "something is being copied")
     joiner.abort()
     thread.join(0.2)
-    assert thread.is_alive()  # a copy is under way: the tensors are not the caller's yet
+    assert thread.is_alive()  # a copy is in progress, so the fetch must not return yet
     copies.go.set()
     thread.join(10)
     assert len(errors) == 1
@@ -201,7 +201,7 @@ def test_a_device_that_fails_makes_the_fetch_fail(make_transport: Make, copies: 
         make_transport().fetch([source.address], "v", state(0.0), deadline_s=20)
 
 
-def test_what_is_on_a_device_is_sent_in_pieces() -> None:
+def test_device_memory_is_sent_in_pieces() -> None:
     memory = torch.randint(0, 256, (2 * PIECE + 5,), dtype=torch.uint8)
     pieces = [bytes(piece) for piece in read_device(memory, 3, len(memory))]
     assert [len(piece) for piece in pieces] == [PIECE, PIECE, 2]

@@ -1,9 +1,9 @@
-"""Decide where each received byte goes, and rebuild the state from what arrived.
+"""Decide where each received byte goes, and rebuild the state from the received bytes.
 
-It is made from a manifest and from the state to receive into. It refuses before anything is written
-if the two do not fit. Blocks whose layout here equals that at the source are received straight into the
-tensors' memory; those strided in another way pass through a host buffer that lives until the block is
-complete, and those on a device chunk by chunk through a ring of host buffers. Knows no sockets.
+A `Destination` is built from a manifest and the state to receive into. If the two do not match, it raises
+before anything is written. A block that has the same layout as at the source is received directly into the
+tensors' memory. A block with other strides goes through a host buffer that lives until the block is complete.
+A block on a device goes chunk by chunk through a ring of host buffers.
 """
 
 from __future__ import annotations
@@ -35,24 +35,24 @@ from transport.state.tree import Leaf, unflatten
 
 @dataclass(slots=True)
 class _Home:
-    """Where a block is received, and what has to be done once it is complete."""
+    """The memory that receives a block, and the work to do once the block is complete."""
 
     block: Block
     memory: torch.Tensor
-    """Flat uint8: the block's bytes in their final place, or a buffer to copy from."""
+    """A flat uint8 tensor: the block's final memory, or a buffer to copy from."""
     missing: int
     copies: list[tuple[TensorEntry, torch.Tensor]] = field(default_factory=list)
     late: list[int] = field(default_factory=list)
-    """Tensors that did not exist here, and become views of the memory."""
+    """The indices of tensors that did not exist here; they become views of the memory."""
     view: memoryview | None = field(init=False)
-    """The memory; None where sockets cannot write, so that a verified chunk is copied there."""
+    """The memory for sockets to write to; None on a device, where verified chunks are copied instead."""
 
     def __post_init__(self) -> None:
         self.view = None if on_device(self.memory) else memory_view(self.memory)
 
 
 class Destination:
-    """The places in memory of all bytes of one data section. Thread safe after construction."""
+    """The memory for all bytes of one data section. It is thread safe after construction."""
 
     @torch.no_grad()
     def __init__(self, manifest: Manifest, into: object) -> None:
@@ -69,7 +69,7 @@ class Destination:
             members[entry.block].append(index)
         self._homes = [self._home(*block) for block in zip(manifest.blocks, members, strict=True)]
         for device in {home.memory.device for home in self._homes}:
-            wait_for_device(device)  # the memory may be new, and what it was used for before not be done
+            wait_for_device(device)  # kernels may still be using newly allocated memory
         for home in self._homes:
             if not home.missing:
                 self._complete(home)
@@ -89,16 +89,16 @@ class Destination:
         return result
 
     def _pieces(self, start: int, end: int) -> Iterator[tuple[_Home, int, int]]:
-        """Yield the blocks in which a range of bytes lies, and from where to where in them."""
+        """Yield each block that a byte range touches, with the start and end of the range in that block."""
         return ((self._homes[i], low, high) for i, low, high in find(self.manifest.blocks, start, end))
 
     def in_place(self, start: int, end: int) -> bool:
-        """Say whether these bytes are received where they stay, not only pass on their way to a device."""
+        """Return True if these bytes stay where they are received, and are not staged for a device."""
         return all(home.view is not None for home, _, _ in self._pieces(start, end))
 
     @torch.no_grad()
     def accept(self, start: int, end: int) -> None:
-        """Note that a chunk (never before accepted) has arrived and is verified."""
+        """Record that a chunk has arrived and is verified; each chunk is accepted once."""
         places = [
             (home.memory[low:high], home.block.offset + low - start)
             for home, low, high in self._pieces(start, end)
@@ -118,7 +118,7 @@ class Destination:
         return unflatten(self.manifest.tree, self._results)
 
     def close(self) -> None:
-        """Return once nothing is written to the tensors any more; to be called when the fetch has ended."""
+        """Wait until nothing writes to the tensors any more; call this when the fetch has ended."""
         self._ring.close()
 
     def _complete(self, home: _Home) -> None:
@@ -145,7 +145,7 @@ class Destination:
         return _Home(block, memory, block.nbytes, copies, absent)
 
     def _device_for(self, entry: TensorEntry) -> torch.device:
-        """Return the device for a tensor that is not there yet: of the kind that it has at the source."""
+        """Return the device for a new tensor, of the same type as its device at the source."""
         if entry.device == "cpu":
             return torch.device("cpu")
         if self._device is not None:
@@ -157,9 +157,9 @@ class Destination:
     def _direct(
         self, block: Block, present: list[tuple[int, torch.Tensor]]
     ) -> tuple[torch.Tensor, set[int]] | None:
-        """Find tensors of `into` whose memory has the very layout of the block, and fills it."""
+        """Find tensors of `into` that have exactly the block's layout and cover all of it."""
         entries = self.manifest.tensors
-        if len(present) == 1:  # nearly always
+        if len(present) == 1:  # the common case
             ((index, tensor),) = present
             whole = tensor.numel() * tensor.dtype.itemsize == block.nbytes
             if whole and entries[index].stride is None and tensor.is_contiguous():
@@ -184,7 +184,7 @@ def _view(memory: torch.Tensor, entry: TensorEntry) -> torch.Tensor:
 
 
 def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
-    """Raise if two tensors share memory here that the source holds apart: one would overwrite the other."""
+    """Raise if two tensors share memory here but not at the source, because one would overwrite the other."""
     leaves: list[Leaf] = []
     blocks: list[int] = []
     for entry, target in zip(manifest.tensors, targets, strict=True):
@@ -196,7 +196,7 @@ def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
             if overlaps_itself(shape, stride) and not same_stride(shape, entry.strides, stride):
                 raise StateMismatch(entry.name, "its elements share memory here, but not at the source")
             if not is_gapless(shape, stride):
-                continue  # what lies in its gaps may be another's
+                continue  # its gaps may belong to another tensor
         leaves.append(Leaf(entry.name, tensor))
         blocks.append(entry.block)
     for first, *others in overlapping(leaves):

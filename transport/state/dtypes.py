@@ -1,7 +1,7 @@
-"""Names of the dtypes, in manifests and in safetensors files.
+"""Name the dtypes in manifests and in safetensors files.
 
-Knows no layout. A dtype that safetensors has no code for travels as bytes (`U8`) in the file; its true
-name is in the manifest.
+A dtype for which safetensors has no code is stored as bytes (`U8`) in the file, and the manifest has its real
+name.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ CODES: Final = {
     "complex128": None,
     "float4_e2m1fn_x2": None,
 }
-"""Name in a manifest -> code in safetensors files, None when that format has none."""
+"""Maps a name in a manifest to its safetensors code, or to None if that format has no code for it."""
 
 DTYPES: Final[dict[str, torch.dtype]] = {
     name: getattr(torch, name) for name in CODES if isinstance(getattr(torch, name, None), torch.dtype)
 }
-"""Name in a manifest -> dtype, for those that this version of torch has."""
+"""Maps a name in a manifest to its dtype, for the dtypes that this torch release has."""
 
 NAMES: Final[dict[torch.dtype, str]] = {dtype: name for name, dtype in DTYPES.items()}
 

@@ -1,8 +1,8 @@
-"""Decide where each tensor's bytes lie in the data section.
+"""Decide where each tensor's bytes are stored in the data section.
 
-Tensors that share memory become views of one block, so that shared bytes are sent once; memory that no
-tensor refers to is never sent. Knows no sockets. Equal states get equal layouts: the order of blocks
-depends on dtypes and names only.
+Tensors that share memory become views of one block, so shared bytes are sent once. Memory that no tensor
+refers to is never sent. Equal states get equal layouts, because the order of the blocks depends only on
+dtypes and names.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from transport.state.tensors import (
 from transport.state.tree import Leaf
 
 Geometry = tuple[int, torch.dtype, tuple[int, ...], tuple[int, ...]]
-"""Offset in bytes, dtype, shape, strides in elements."""
+"""The offset in bytes, the dtype, the shape, and the strides in elements."""
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class _View:
 
 @dataclass(slots=True)
 class _Group:
-    """Views that become one block, and its memory."""
+    """The views that form one block, and the block's memory."""
 
     views: list[_View]
     memory: torch.Tensor  # flat uint8
@@ -54,9 +54,9 @@ class _Group:
 
 
 def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], list[TensorEntry]]:
-    """Return blocks, their memory (flat uint8 tensors), and the leaves as views of them.
+    """Return the blocks, their memory as flat uint8 tensors, and the leaves as views of the blocks.
 
-    Only tensors with holes in them are copied.
+    Only tensors with gaps between their elements are copied.
     """
     groups = sorted(_group(leaves), key=lambda g: (-g.align, min(view.leaf.path for view in g.views)))
     blocks: list[Block] = []
@@ -91,7 +91,7 @@ def _group(leaves: Sequence[Leaf]) -> list[_Group]:
 
 
 def overlapping(leaves: Sequence[Leaf]) -> Iterator[list[_View]]:
-    """Yield the leaves, those together whose spans of memory overlap; the empty ones are left out."""
+    """Yield groups of leaves whose memory spans overlap; empty leaves are left out."""
     storages: defaultdict[tuple[torch.device, int], list[_View]] = defaultdict(list)
     for index, leaf in enumerate(leaves):
         tensor = leaf.tensor
@@ -116,12 +116,13 @@ def overlapping(leaves: Sequence[Leaf]) -> Iterator[list[_View]]:
 
 def _pack(views: list[_View]) -> list[_Group]:
     tensor = views[0].leaf.tensor
-    if len(views) == 1 and tensor.is_contiguous():  # nearly always
+    if len(views) == 1 and tensor.is_contiguous():  # the common case
         return [_Group(views, memory_of(tensor), align=tensor.dtype.itemsize)]
     low, high = min(v.low for v in views), max(v.high for v in views)
     align = max(v.leaf.tensor.dtype.itemsize for v in views)
     if any((v.low - low) % v.leaf.tensor.dtype.itemsize for v in views):
-        return [group for view in views for group in _pack([view])]  # not alignable in any other memory
+        # No copy of the block could align all views.
+        return [group for view in views for group in _pack([view])]
     span = high - low
     gapless = (v for v in views if is_gapless(v.leaf.tensor.shape, v.leaf.tensor.stride()))
     if covers(((v.low - low, v.high - low) for v in gapless), span):
@@ -133,7 +134,7 @@ def _pack(views: list[_View]) -> list[_Group]:
 
 
 def _dense(views: list[_View]) -> _Group:
-    """Copy the elements of a tensor with holes, of which these views are aliases."""
+    """Copy the elements of a tensor that has gaps; the views are aliases of that tensor."""
     tensor = views[0].leaf.tensor.contiguous()
     memory = memory_of(tensor)
     copies = [_View(view.index, replace(view.leaf, tensor=tensor), 0, memory.numel()) for view in views]

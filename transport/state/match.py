@@ -1,10 +1,12 @@
 """Compare the state that a manifest describes with the state to receive into.
 
-Decides which tensors are received in place and which have to be allocated, and names the first
-difference that forbids it. Writes nothing. Rules: whatever is a tensor on both sides must agree in
-shape and dtype; a tensor that only the source has is allocated; a tensor that only `into` has is an error
-in a dict with string keys that is not empty at the source (another model), and is dropped elsewhere
-(optimizer state that the source has not created). Anything that is not a tensor is taken from the source.
+This module decides which tensors are received in place and which are allocated, and it names the first
+mismatch. It writes nothing.
+
+A tensor that exists on both sides must have the same shape and dtype. A tensor that only the source has is
+allocated. A tensor that only `into` has is an error if it is in a dict with string keys that is not empty at
+the source, which indicates another model. Elsewhere it is dropped, like optimizer state that the source has
+not created. Values other than tensors are taken from the source.
 """
 
 from __future__ import annotations
@@ -32,18 +34,18 @@ from transport.state.tree import LEAF_TAGS, MAX_DEPTH, join_path, numpy_dtype, u
 
 @dataclass(slots=True)
 class Target:
-    """What becomes of one tensor of the manifest: an existing one, or one to allocate."""
+    """The destination of one tensor of the manifest: an existing tensor, or one to allocate."""
 
     memory: torch.Tensor | None = None
     """The existing tensor's local memory; None when it has to be allocated."""
     result: object = None
-    """What stands in the received state."""
+    """The value that appears in the received state."""
     finish: Callable[[torch.Tensor], object] = field(default=lambda tensor: tensor)
-    """Makes what stands in the received state out of newly allocated memory."""
+    """Builds that value from newly allocated memory."""
     box: Box | None = None
-    """Which part of the whole tensor the memory is, where that may differ from the source's part."""
+    """The slice of the global tensor that the memory holds, if it may differ from the source's slice."""
     dist: DistSpec | None = None
-    """How the DTensor is distributed that has to be created."""
+    """The distribution of the DTensor that has to be created."""
 
 
 def _array(dtype: np.dtype[Any], shape: tuple[int, ...], tensor: torch.Tensor) -> object:
@@ -61,14 +63,14 @@ def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
 
 _MISSING: Final = object()
 _DICTS: Final = {"d": 1, "od": 2, "dd": 2, "c": 1}
-"""Tag -> where its keys and items begin in the array."""
+"""For each tag, the index in the array at which its keys and items begin."""
 _LISTS: Final = {"l": 1, "t": 1, "q": 2}
 
 
 def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Target]:
     """Return a target for each tensor of the manifest, or raise `StateMismatch`.
 
-    With `boxes`, the tensors here may be other parts of the whole ones than those of the manifest.
+    With `boxes`, the local tensors may be other slices of the global tensors than those in the manifest.
     """
     matcher = _Matcher(manifest, boxes=boxes)
     try:
@@ -84,7 +86,7 @@ class _Matcher:
         self._manifest, self._boxes = manifest, boxes
         self.targets = [Target() for _ in manifest.tensors]
         self._dtensors: dict[tuple[object, ...], DTensor] = {}
-        """Those that are there, by their mesh's shape and their placements."""
+        """The existing DTensors, by mesh shape and placements."""
 
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
         if depth > 2 * MAX_DEPTH:
@@ -156,7 +158,7 @@ class _Matcher:
             if not same:
                 raise StateMismatch(path, f"the source has {_text(*theirs)}, here is {_text(*ours)}")
             if memory.data_ptr() != value.data_ptr() and (value.is_neg() or value.is_conj()):
-                target.finish = value.copy_  # its memory holds other bits than it shows
+                target.finish = value.copy_  # a conjugate or negative view cannot be received in place
                 return
             target.memory, target.result = memory, value
             if isinstance(value, DTensor) and dist is not None:
@@ -188,7 +190,7 @@ class _Matcher:
         target.finish = partial(_array, dtype, shape)
 
     def make_missing(self) -> None:
-        """Create DTensors that are not there like those that are, on their mesh."""
+        """Create missing DTensors on the mesh of an existing DTensor with the same placements."""
         for entry, target in zip(self._manifest.tensors, self.targets, strict=True):
             if target.dist is not None:
                 like = self._dtensors.get((target.dist.mesh_shape, target.dist.placements))

@@ -1,8 +1,8 @@
 """Move bytes between a device and host memory that sockets can read and write.
 
-Both ways through a few pinned buffers, so that the memory this takes does not grow with the state. Whoever
-sends or receives a piece copies it as well: that takes a small part of its time, and several do so side by
-side. Knows tensors as flat uint8 memory only; nothing here runs for CPU tensors.
+Both directions use a few pinned buffers, so the extra memory does not grow with the state. The thread that
+sends or receives a piece also copies it: the copy takes a small part of its time, and several threads work in
+parallel. This module sees tensors only as flat uint8 memory, and is not used for CPU tensors.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from transport.state.tensors import memory_view
 
 PIECE: Final = 8 << 20
 RING: Final = 16
-"""Buffers of a ring: for each of a fetch's streams one to receive into, and a few to wait for checksums."""
+"""The buffers in a ring: one for each stream of a fetch, and a few for chunks that await a checksum."""
 PATIENCE_S: Final = 0.1
-"""For a buffer of the ring, when all are held by chunks whose rest, or whose checksum, has not come yet."""
+"""How long to wait for a buffer when all are held by chunks that are incomplete or unverified."""
 
 
 def on_device(memory: torch.Tensor) -> bool:
-    """Say whether sockets cannot read and write this memory."""
+    """Return True if sockets cannot read and write this memory."""
     return memory.device.type != "cpu"
 
 
@@ -49,11 +49,11 @@ def read_device(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryvie
 
 
 class Ring:
-    """The host buffers through which the chunks of one fetch get to a device; any thread may call.
+    """The host buffers through which the chunks of one fetch reach a device. The class is thread safe.
 
-    A chunk has a buffer from its first byte until it is verified and in its place. When all are in use, they
-    wait for the rest of their bytes or for their checksums, which may depend on the very stream that asks: it
-    gets another buffer after a moment.
+    A chunk holds a buffer from its first byte until it is verified and copied. If all buffers are in use,
+    their chunks may be waiting for bytes or checksums from the very stream that needs a buffer. That stream
+    therefore gets an extra buffer after a short wait.
     """
 
     def __init__(self, nbytes: int) -> None:
@@ -65,7 +65,7 @@ class Ring:
         self.num_buffers = 0
 
     def buffer(self, chunk: int) -> torch.Tensor:
-        """Return the buffer of a chunk, which is its own until `leave`."""
+        """Return the buffer of a chunk, which the chunk keeps until `leave`."""
         with self._changed:
             self._changed.wait_for(
                 lambda: chunk in self._held or self._free or self.num_buffers < RING, PATIENCE_S
@@ -78,7 +78,7 @@ class Ring:
             return self._held[chunk]
 
     def leave(self, chunk: int, places: Sequence[tuple[torch.Tensor, int]]) -> None:
-        """Copy a chunk to its places, each from a position in its buffer, and let go of that."""
+        """Copy parts of a chunk's buffer to their destinations, and release the buffer."""
         buffer = self._held[chunk]
         with self._copying:
             for memory, at in places:
@@ -88,6 +88,6 @@ class Ring:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Return once nothing is being copied any more."""
+        """Wait until no copy is in progress."""
         with self._copying:
             pass

@@ -1,6 +1,6 @@
-"""Look at a tensor as memory: its local part, its span in the storage, its bytes.
+"""View a tensor as memory: its local part, its span in the storage, and its bytes.
 
-Decides which tensors have memory that can be sent. Knows no format and no sockets.
+This module decides which tensors have memory that can be sent. It knows no file format and no sockets.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from transport.errors import UnsupportedState
 
 
 class DistSpec(msgspec.Struct, frozen=True, array_like=True):
-    """How a DTensor is distributed; its local part alone travels."""
+    """The distribution of a DTensor. Only its local shard is sent."""
 
     shape: tuple[int, ...]
     stride: tuple[int, ...]
     placements: tuple[str, ...]
     mesh_shape: tuple[int, ...]
     offset: tuple[int, ...] | None = None
-    """Where the local part begins in the whole; None when it is not one box of it."""
+    """The offset of the local shard in the global tensor; None if the shard is not one slice."""
 
 
 def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec | None]:
@@ -68,10 +68,10 @@ def dist_spec(value: DTensor) -> DistSpec:
 
 
 def _is_one_run(value: DTensor, at: int) -> bool:
-    """Say whether a strided shard is one run of rows after all.
+    """Return True if a strided shard is in fact one contiguous range of rows.
 
-    It is under FSDP over tensor parallelism: torch lists the mesh's dimensions from the outside in, though
-    the inner one cuts first.
+    That is the case with FSDP over tensor parallelism: torch lists the mesh's dimensions from outermost to
+    innermost, although the inner one shards first.
     """
     placement, sizes = value.placements[at], value.device_mesh.shape
     if type(placement) is not _StridedShard:
@@ -104,7 +104,7 @@ def contiguous_stride(shape: Sequence[int]) -> tuple[int, ...]:
 
 
 def same_stride(shape: Sequence[int], a: Sequence[int], b: Sequence[int]) -> bool:
-    """Say whether two strides address the same elements; those of dimensions of size 1 do not count."""
+    """Return True if two strides address the same elements; dimensions of size 1 are ignored."""
     return all(n <= 1 or x == y for n, x, y in zip(shape, a, b, strict=True)) or 0 in shape
 
 
@@ -116,7 +116,7 @@ def num_elements_spanned(shape: Sequence[int], stride: Sequence[int]) -> int:
 
 
 def is_gapless(shape: Sequence[int], stride: Sequence[int]) -> bool:
-    """Say whether the elements of a strided tensor fill its span without a hole (they may overlap)."""
+    """Return True if the elements of a strided tensor fill its span without gaps; they may overlap."""
     reach = 1
     for s, n in sorted((s, n) for n, s in zip(shape, stride, strict=True) if n > 1):
         if s > reach:
@@ -126,7 +126,7 @@ def is_gapless(shape: Sequence[int], stride: Sequence[int]) -> bool:
 
 
 def covers(spans: Iterable[tuple[int, int]], end: int) -> bool:
-    """Say whether these spans, each from one byte to another, leave none out from 0 to `end`."""
+    """Return True if these byte ranges cover everything from 0 to `end`."""
     reach = 0
     for low, high in sorted(spans):
         if low <= reach:
@@ -135,7 +135,7 @@ def covers(spans: Iterable[tuple[int, int]], end: int) -> bool:
 
 
 def overlaps_itself(shape: Sequence[int], stride: Sequence[int]) -> bool:
-    """Say whether two indices may address one element (an expanded tensor, a sliding window)."""
+    """Return True if two indices may address one element, as in an expanded tensor or a sliding window."""
     reach = 1
     for s, n in sorted((s, n) for n, s in zip(shape, stride, strict=True) if n > 1):
         if s < reach:
@@ -159,7 +159,7 @@ def memory_of(tensor: torch.Tensor) -> torch.Tensor:
 def view_of_bytes(
     memory: torch.Tensor, dtype: torch.dtype, offset: int, shape: Sequence[int], stride: Sequence[int]
 ) -> torch.Tensor:
-    """Return a strided view of flat uint8 memory; `offset` in bytes from its start."""
+    """Return a strided view of flat uint8 memory, starting `offset` bytes into it."""
     start = memory.storage_offset() + offset
     if start % dtype.itemsize:
         raise ValueError(f"byte {start} of the storage is not aligned for {dtype}")
