@@ -1,4 +1,4 @@
-"""Make the twins and builders of these tests importable as `twin`."""
+"""Make the reference implementation of these tests importable as `twin`."""
 
 import sys
 from pathlib import Path

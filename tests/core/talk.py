@@ -1,4 +1,4 @@
-"""Talk to one member's machine: tell it what happens, and hear what it wants done."""
+"""Drive one member's state machine: send it events, and inspect its effects."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def quorum(id: int, names: str, version: Version = FRESH, **more: Any) -> Quorum
 
 
 class Talk:
-    """A machine and a clock; `hear` returns the effects of an event."""
+    """A state machine with a clock. `hear` returns the effects of an event."""
 
     def __init__(self, name: str = "a", others: str = "", current: Quorum | None = None) -> None:
         self.now = 100.0
@@ -50,7 +50,7 @@ class Talk:
         return self.hear(ev.Tick(), after)
 
     def hold(self) -> None:
-        """Let the keys be held as they should be."""
+        """Confirm that the member's keys were written."""
         self.hear(ev.Held(self.machine.ticket))
 
     def run_in(self, id: int, names: str) -> ev.Offer:

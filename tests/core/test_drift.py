@@ -1,4 +1,4 @@
-"""Who is right when members of one version hold different bits, and what becomes of the others."""
+"""Choosing the correct state when members with the same version diverge, and healing the others."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ EVERY = 10
     ],
     ids=["most", "who is behind has no say", "trained longest", "first in the list", "two against two"],
 )
-def test_the_right_state_is_that_of_most_then_of_who_has_trained_longest(
+def test_the_correct_state_is_the_majoritys_and_then_the_longest_trained_members(
     held: list[Held], right: int
 ) -> None:
-    """The rule that docs/operations.md gives."""
+    """docs/operations.md states this rule."""
     assert choose(held) == right
 
 
-def test_a_digest_of_digests_tells_which_rank_of_a_group_differs() -> None:
-    """Each rank of a group holds a part of the state; one that differs makes the whole group differ."""
+def test_the_hash_of_a_group_changes_when_one_rank_diverges() -> None:
+    """Each rank holds a part of the state, so one diverged rank makes the whole group diverge."""
     assert len({digest_of(words) for words in ([3, 4], [4, 3], [3, 5], [3], [3, -4])}) == 5
     assert 0 < digest_of([]) < 1 << 62
 
 
 def meet(number: int, digests: dict[str, int], ranks: dict[str, Rank]) -> None:
-    """Let members enter a quorum, and tell each other what they hold if that is what comes next."""
+    """Let the members enter a quorum, and exchange their hashes if that is the next phase."""
     seats = tuple(Seat(name, name, rank.version) for name, rank in ranks.items())
     for rank in ranks.values():
         rank.apply_group_status(rank.group_status(0.0), 0.0)
@@ -56,7 +56,7 @@ def highest(rows: list[list[int]]) -> list[int]:
 
 
 def vote(digests: dict[str, int], ranks: dict[str, Rank], *, finite: bool = True) -> bool:
-    """Let all make a step; say whether it was committed."""
+    """Let all members make a step, and return whether it was committed."""
     for rank in ranks.values():
         rank.begin()
     compared = {name: digests[name] if rank.compares(finite=finite) else 0 for name, rank in ranks.items()}
@@ -70,7 +70,7 @@ def vote(digests: dict[str, int], ranks: dict[str, Rank], *, finite: bool = True
 
 
 def heal(ranks: dict[str, Rank]) -> None:
-    """Let all hold one state again."""
+    """Complete the heal on all members."""
     for rank in ranks.values():
         assert rank.plan is not None
         if rank.plan.heals:
@@ -90,8 +90,8 @@ EQUAL = dict.fromkeys("abc", 1)
 B_DIFFERS = {**EQUAL, "b": 2}
 
 
-def test_a_difference_is_found_at_the_next_turn_and_healed() -> None:
-    """The step in which it is found is repeated; nobody else loses anything."""
+def test_a_divergence_is_found_at_the_next_comparison_and_healed() -> None:
+    """The step that finds the divergence is repeated, and no other work is lost."""
     ranks = three()
     meet(8, EQUAL, ranks)
     assert vote(EQUAL, ranks)
@@ -107,8 +107,8 @@ def test_a_difference_is_found_at_the_next_turn_and_healed() -> None:
     assert vote(EQUAL, ranks)
 
 
-def test_infinite_averages_are_looked_into_before_the_update() -> None:
-    """It would make all states equally worthless; but if nobody differs, it is what they all want."""
+def test_non_finite_gradients_trigger_a_comparison_before_the_update() -> None:
+    """The update would corrupt all states equally. If no member has diverged, it is applied."""
     ranks = three()
     meet(8, EQUAL, ranks)
     assert vote(EQUAL, ranks)
@@ -117,8 +117,8 @@ def test_infinite_averages_are_looked_into_before_the_update() -> None:
     assert not vote(B_DIFFERS, ranks, finite=False)
 
 
-def test_who_differs_serves_nobody_though_no_turn_has_come_yet() -> None:
-    """I10: a newcomer receives parts of the state from all members."""
+def test_a_diverged_member_is_no_source_even_before_the_next_regular_comparison() -> None:
+    """I10: a joining replica receives parts of the state from all members."""
     ranks = three()
     ranks["d"] = Rank("d", digest_every=EVERY)
     meet(8, {**B_DIFFERS, "d": 3}, ranks)
@@ -127,8 +127,8 @@ def test_who_differs_serves_nobody_though_no_turn_has_come_yet() -> None:
     assert (plan.sources, plan.healing, plan.drifted) == (("a", "c"), ("b", "d"), ("b",))
 
 
-def test_states_are_compared_again_after_the_first_step_of_who_has_healed() -> None:
-    """A script that does something wrong when it joins does it in that step."""
+def test_states_are_compared_again_after_the_first_step_of_a_healed_member() -> None:
+    """A script that mishandles a rejoin diverges in that step."""
     ranks = three()
     ranks["b"].version = Version(7, 99)
     for rank in ranks.values():
@@ -140,8 +140,8 @@ def test_states_are_compared_again_after_the_first_step_of_who_has_healed() -> N
 
 
 @pytest.mark.parametrize(("calm", "again"), [(False, True), (True, False)])
-def test_one_that_differs_twice_in_a_row_is_not_healed_again(calm: bool, again: bool) -> None:
-    """Something there changes the state; a bit that flips once a month is another matter."""
+def test_a_member_that_diverges_twice_in_a_row_is_not_healed_again(calm: bool, again: bool) -> None:
+    """Repeated divergence has a systematic cause, unlike an occasional bit flip."""
     ranks = three()
     meet(8, EQUAL, ranks)
     assert not vote(B_DIFFERS, ranks)
@@ -158,8 +158,8 @@ def test_one_that_differs_twice_in_a_row_is_not_healed_again(calm: bool, again: 
     }
 
 
-def test_who_was_not_told_of_a_difference_hears_of_it_at_the_next_meeting() -> None:
-    """The result of a vote may not reach a member; all have to do the same next."""
+def test_a_member_that_missed_a_divergence_learns_of_it_at_the_next_rendezvous() -> None:
+    """The result of a vote may not reach a member, but all members must enter the same phase."""
     ranks = three()
     meet(8, EQUAL, ranks)
     for rank in ranks.values():
@@ -171,8 +171,8 @@ def test_who_was_not_told_of_a_difference_hears_of_it_at_the_next_meeting() -> N
     assert {rank.phase for rank in ranks.values()} == {Phase.HEALING}
 
 
-def test_a_step_that_is_saved_after_a_death_waits_for_no_digest() -> None:
-    """A kill costs what it cost before."""
+def test_salvaging_a_step_does_not_wait_for_a_hash() -> None:
+    """Comparing states must not slow down the recovery from a kill."""
     ranks = three()
     meet(8, EQUAL, ranks)
     del ranks["c"]

@@ -1,4 +1,4 @@
-"""A replica group that is started again after the others have finished has nothing left to do."""
+"""The end of a job: a restarted replica exits, and a rejoined replica commits no further step."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def come_back(
     others: dict[str, Version | None] | None = None,
     since: int | None = None,
 ) -> list[ev.Effect]:
-    """Return what the machine of `a` wants done, which has just started; `b` and `c` have ended.
+    """Return the effects of `a`, which has just started after `b` and `c` have left.
 
-    `others` are live all the same, and ask for a quorum with their versions, or do not.
+    `others` are live members. Each requests a quorum with its version, unless that version is None.
     """
     talk = Talk(current=LAST)
     talk.hear(ev.Ready(record=record("a"), run=run))
@@ -52,25 +52,25 @@ def come_back(
     ],
     ids=["launched before the end", "nobody says anything", "started by hand in Slurm's run", "the same run"],
 )
-def test_who_comes_back_after_the_end_ends_too(run: Run, by: str) -> None:
-    """Else it would do all steps again, alone, and perhaps save the result over that of the others."""
+def test_a_replica_that_restarts_after_the_end_exits(run: Run, by: str) -> None:
+    """It would otherwise repeat all steps alone, and might overwrite the result."""
     effects = come_back(Finished(version=END.version, run_id=by, time=END.time), run)
     assert only(effects, ev.Leave).what == "finished"
     assert none_of(effects, ev.PutQuorum)
 
 
-def test_several_who_come_back_do_not_begin_anew_together() -> None:
-    """Each of them could take the others for a job at work."""
+def test_several_restarted_replicas_do_not_restart_the_job_together() -> None:
+    """Each replica could mistake the others for a running job."""
     assert only(come_back(END, others={"d": FRESH}), ev.Leave).what == "finished"
 
 
-def test_who_comes_back_with_the_last_checkpoint_ends_too() -> None:
-    """Its command is that of the others, for whom this was the end."""
+def test_a_replica_that_restarts_from_the_final_checkpoint_exits() -> None:
+    """It runs the same command as the other replicas, which finished at this step."""
     assert only(come_back(END, version=Version(1, 99)), ev.Leave).what == "finished"
 
 
-def test_who_stood_still_while_the_others_finished_ends_too() -> None:
-    """It was in a quorum before the last one, and would wait for the others, or train on alone."""
+def test_a_replica_that_was_suspended_while_the_job_finished_exits() -> None:
+    """It was in an earlier quorum, and would otherwise wait for the others or train alone."""
     assert only(come_back(END, version=Version(1, 40), left=1), ev.Leave).what == "finished"
 
 
@@ -95,7 +95,7 @@ def test_who_stood_still_while_the_others_finished_ends_too() -> None:
         "it was there, but missed the last vote",
     ],
 )
-def test_otherwise_training_begins_or_goes_on(
+def test_training_starts_or_continues_in_all_other_cases(
     end: Finished | None, run: Run, version: Version, left: int
 ) -> None:
     effects = come_back(end, run, version=version, left=left)
@@ -104,13 +104,13 @@ def test_otherwise_training_begins_or_goes_on(
 
 
 @pytest.mark.parametrize("theirs", [None, Version(2, 99)], ids=["still at work", "about to train longer"])
-def test_who_is_not_alone_joins_the_others(theirs: Version | None) -> None:
-    """One may have finished while another has yet to save the result, or has a longer way to go."""
+def test_a_restarted_replica_joins_members_that_are_still_active(theirs: Version | None) -> None:
+    """One member may have finished while another still saves the result or has more steps to make."""
     assert none_of(come_back(END, others={"b": theirs}), ev.Leave)
 
 
-def test_the_end_is_written_with_the_goodbye_and_only_if_training_came_to_it() -> None:
-    """A member that is drained or killed leaves its work to whoever comes next."""
+def test_the_end_is_recorded_on_exit_only_if_training_has_finished() -> None:
+    """A member that is drained or killed leaves its work to the next replica."""
     for goodbye in (ev.Goodbye(version=Version(2, 99), finished=True), ev.Goodbye(version=Version(2, 50))):
         talk = Talk()
         talk.hear(ev.Ready(record=record("a"), run=Run(id="night")))

@@ -1,4 +1,4 @@
-"""Every member reads the same plan from the same quorum."""
+"""Every member derives the same heal plan from the same quorum."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def quorum(**versions: Version) -> Quorum:
     return Quorum(id=9, seats=tuple(Seat(r, f"{r}1", v) for r, v in sorted(versions.items())))
 
 
-def test_all_who_have_the_highest_version_are_sources_and_the_others_heal() -> None:
+def test_members_with_the_highest_version_are_sources_and_the_others_heal() -> None:
     made = plan(quorum(a=Version(8, 101), b=Version(7, 101), c=Version(8, 101), d=FRESH), "b")
     assert made.version == Version(8, 101)
     assert made.sources == ("a", "c")
@@ -24,12 +24,12 @@ def test_all_who_have_the_highest_version_are_sources_and_the_others_heal() -> N
 
 
 def test_the_same_step_of_an_older_quorum_is_not_up_to_date() -> None:
-    """I4: B went on alone to step 101; A has a step 101 of its own."""
+    """I4: b continued alone to step 101, and a has a different step 101."""
     assert plan(quorum(a=Version(7, 101), b=Version(8, 101)), "a").heals
 
 
-def test_at_step_0_the_first_member_is_the_one_source() -> None:
-    """Two models that were just built differ, unless the user says that they do not."""
+def test_at_step_0_the_first_member_is_the_only_source() -> None:
+    """Two newly built models differ, unless the user declares that they are equal."""
     made = plan(quorum(a=FRESH, b=FRESH), "b")
     assert made.sources == ("a",)
     assert made.heals
@@ -38,15 +38,15 @@ def test_at_step_0_the_first_member_is_the_one_source() -> None:
     assert not without.heals
 
 
-def test_a_half_written_state_is_never_a_source_beside_a_whole_one() -> None:
-    """I5, also at step 0."""
+def test_a_partly_written_state_is_never_a_source_next_to_a_complete_one() -> None:
+    """I5 also holds at step 0."""
     made = plan(quorum(a=BROKEN, b=FRESH), "a")
     assert made.sources == ("b",)
     assert made.heals
     assert plan(quorum(a=BROKEN, b=FRESH), "a", init_sync=False).heals
 
 
-def test_a_stranger_has_no_part() -> None:
+def test_a_replica_outside_of_the_quorum_has_no_plan() -> None:
     with pytest.raises(KeyError, match="x is not a member of quorum 9"):
         plan(quorum(a=FRESH), "x")
 
@@ -55,8 +55,8 @@ some_versions = st.builds(Version, st.integers(-1, 3), st.integers(0, 3))
 
 
 @given(st.dictionaries(st.sampled_from("abcdef"), some_versions, min_size=1), st.booleans())
-def test_the_plans_of_all_members_fit_together(versions: dict[str, Version], init_sync: bool) -> None:
-    """Nothing is negotiated, so nothing may depend on who asks."""
+def test_the_plans_of_all_members_are_consistent(versions: dict[str, Version], init_sync: bool) -> None:
+    """The members do not negotiate, so the plan must not depend on which member computes it."""
     made = [plan(quorum(**versions), r, init_sync=init_sync) for r in sorted(versions)]
     assert len({(m.version, m.sources, m.healing) for m in made}) == 1
     assert [m.replica_rank for m in made] == list(range(len(made)))

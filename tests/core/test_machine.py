@@ -1,4 +1,4 @@
-"""The member's machine, one conversation at a time; the simulation lets many of them talk."""
+"""The state machine of a single member. The simulation tests many members together."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from ftkit.core.seen import RETRY_S
 from tests.core.talk import POLICY, Talk, none_of, only, quorum, record, ticket
 
 
-def test_a_member_holds_its_key_and_asks_until_it_is_told_that_both_stand() -> None:
-    """A lost write costs a tick, not a deadlock."""
+def test_a_member_repeats_the_write_of_its_key_and_ticket_until_it_is_confirmed() -> None:
+    """A lost write causes a short delay, not a deadlock."""
     talk = Talk()
     hold = only(talk.hear(ev.Want(version=Version(3, 9))), ev.Hold)
     assert hold.ticket == ticket("a", 4, Version(3, 9))
@@ -26,7 +26,7 @@ def test_a_member_holds_its_key_and_asks_until_it_is_told_that_both_stand() -> N
     assert none_of(talk.tick(9.0), ev.Hold)
 
 
-def test_a_quorum_that_names_the_member_is_offered_once_with_the_records_of_all() -> None:
+def test_a_quorum_that_includes_the_member_is_offered_once_with_all_records() -> None:
     talk = Talk(others="b")
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
@@ -36,14 +36,14 @@ def test_a_quorum_that_names_the_member_is_offered_once_with_the_records_of_all(
     assert talk.machine.running == offer.quorum
 
 
-def test_a_member_at_work_writes_nothing() -> None:
+def test_a_training_member_writes_nothing() -> None:
     """etcd's load does not depend on the step rate."""
     talk = Talk()
     talk.run_in(1, "abc")
     assert [talk.tick(1.0) for _ in range(5)] == [[]] * 5
 
 
-def test_one_left_out_asks_for_the_next_quorum_at_once() -> None:
+def test_an_excluded_member_requests_the_next_quorum_immediately() -> None:
     talk = Talk(others="b")
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
@@ -52,8 +52,8 @@ def test_one_left_out_asks_for_the_next_quorum_at_once() -> None:
     assert only(effects, ev.Hold).ticket == ticket("a", 6)
 
 
-def test_a_quorum_on_a_stale_view_is_declined_and_ended_for_all() -> None:
-    """Its plan would name this member as up to date with a state that it does not have."""
+def test_a_quorum_based_on_a_stale_version_is_declined_and_aborted() -> None:
+    """Its plan would treat this member as up to date with a state that it does not have."""
     talk = Talk(others="b")
     talk.hear(ev.Want(version=Version(2, 7)))
     talk.hold()
@@ -65,8 +65,8 @@ def test_a_quorum_on_a_stale_view_is_declined_and_ended_for_all() -> None:
     assert ticket_.epoch == 4
 
 
-def test_an_unknown_member_of_a_new_quorum_is_given_a_moment_to_appear() -> None:
-    """The watch of the member keys may lag behind that of the quorum."""
+def test_an_unknown_member_of_a_new_quorum_gets_a_grace_period() -> None:
+    """The watch of the member keys may lag behind the watch of the quorum."""
     talk = Talk()
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
@@ -79,7 +79,7 @@ def test_an_unknown_member_of_a_new_quorum_is_given_a_moment_to_appear() -> None
     assert only(late.tick(RECORD_GRACE_S), ev.PutAbort).abort.why == "b is gone"
 
 
-def test_leaving_in_error_ends_the_quorum_for_all_until_it_is_seen_to_have_ended() -> None:
+def test_a_failing_member_repeats_its_abort_until_etcd_shows_it() -> None:
     talk = Talk()
     talk.run_in(1, "ab")
     effects = talk.hear(ev.Want(version=FRESH, failed="no answer", offered=1))
@@ -90,8 +90,8 @@ def test_leaving_in_error_ends_the_quorum_for_all_until_it_is_seen_to_have_ended
     assert none_of(talk.tick(RETRY_S), ev.PutAbort)
 
 
-def test_who_ends_before_its_first_quorum_proves_that_its_earlier_life_is_over() -> None:
-    """Its proof takes the place of that life's own, which others may need to go on without it."""
+def test_a_replica_that_exits_before_its_first_quorum_proves_its_earlier_incarnation_dead() -> None:
+    """Its proof overwrites the earlier proof, which the other members may need in order to continue."""
     talk = Talk(others="b")
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
@@ -103,14 +103,17 @@ def test_who_ends_before_its_first_quorum_proves_that_its_earlier_life_is_over()
     assert not departed.proves("b0")
 
 
-def test_leaving_at_a_voted_boundary_is_no_error() -> None:
+def test_leaving_at_a_voted_step_boundary_is_not_an_error() -> None:
     talk = Talk()
     talk.run_in(1, "ab")
     assert none_of(talk.hear(ev.Want(version=Version(1, 4), offered=1)), ev.PutAbort)
 
 
-def test_a_wish_that_crossed_an_offer_is_void() -> None:
-    """The ranks will find the offer; machine and ranks would be in different quorums otherwise."""
+def test_a_request_that_crosses_an_offer_is_ignored() -> None:
+    """The ranks will receive the offer.
+
+    Otherwise they and the state machine would be in different quorums.
+    """
     talk = Talk()
     talk.run_in(4, "ab")
     assert talk.hear(ev.Want(version=FRESH, offered=2)) == []
@@ -119,7 +122,7 @@ def test_a_wish_that_crossed_an_offer_is_void() -> None:
     assert talk.machine.running is None
 
 
-def test_the_end_of_the_running_quorum_is_told_once() -> None:
+def test_the_end_of_the_running_quorum_is_reported_once() -> None:
     for section, name, value, why in [
         ("abort", "", Abort(epoch=1, by="b", why="b fell"), "b fell"),
         ("epoch", "", quorum(2, "bc"), "superseded by quorum 2"),
@@ -133,7 +136,7 @@ def test_the_end_of_the_running_quorum_is_told_once() -> None:
         assert none_of(talk.tick(1.0), ev.AbortWork)
 
 
-def test_news_of_other_quorums_and_incarnations_end_nothing() -> None:
+def test_events_about_other_quorums_and_incarnations_abort_nothing() -> None:
     talk = Talk()
     talk.run_in(3, "ab")
     assert none_of(talk.change("abort", "", Abort(epoch=2)), ev.AbortWork)
@@ -142,8 +145,8 @@ def test_news_of_other_quorums_and_incarnations_end_nothing() -> None:
     )
 
 
-def test_a_key_that_vanishes_without_proof_makes_a_suspect_and_no_more() -> None:
-    """I7: a frozen etcd loses every lease at the same moment."""
+def test_a_key_that_vanishes_without_proof_of_death_only_makes_its_member_a_suspect() -> None:
+    """I7: a suspended etcd loses all leases at the same time."""
     talk = Talk()
     talk.run_in(1, "abc")
     effects = talk.change("members", "b", None)
@@ -153,14 +156,14 @@ def test_a_key_that_vanishes_without_proof_makes_a_suspect_and_no_more() -> None
     assert only(talk.change("members", "b", record("b")), ev.Suspects).names == ()
 
 
-def test_a_lost_lease_is_made_good_without_the_old_ticket() -> None:
-    """I8: in a wiped etcd, a ticket for the quorum that runs would look like one for the next."""
+def test_after_a_lost_lease_the_member_key_is_rewritten_without_the_old_ticket() -> None:
+    """I8: in a wiped etcd, a ticket for the running quorum would look like a request for the next one."""
     talk = Talk()
     talk.run_in(1, "ab")
     assert only(talk.hear(ev.Held(None, member=False)), ev.Hold).ticket is None
 
 
-def test_a_wiped_etcd_gets_the_quorum_back() -> None:
+def test_the_quorum_is_written_back_to_a_wiped_etcd() -> None:
     talk = Talk()
     running = talk.run_in(3, "ab").quorum
     put = only(talk.hear(ev.Listed("epoch")), ev.PutQuorum)
@@ -169,8 +172,8 @@ def test_a_wiped_etcd_gets_the_quorum_back() -> None:
     assert (put.quorum, put.revision) == (running, talk.revision)
 
 
-def test_an_unrelated_quorum_of_the_same_number_is_gone_above() -> None:
-    """I8: newcomers were faster in the wiped etcd; otherwise two jobs would run on side by side."""
+def test_an_unrelated_quorum_with_the_same_id_is_superseded() -> None:
+    """I8: joining replicas were faster in the wiped etcd, and two jobs must not run side by side."""
     talk = Talk()
     running = talk.run_in(1, "ab").quorum
     put = only(talk.change("epoch", "", quorum(1, "n")), ev.PutQuorum)
@@ -180,14 +183,14 @@ def test_an_unrelated_quorum_of_the_same_number_is_gone_above() -> None:
     assert not end.left_out
 
 
-def test_a_member_that_the_others_went_on_without_is_told_so() -> None:
-    """Waiting for a quorum in which to salvage its step would only take time."""
+def test_an_excluded_member_is_told_that_the_others_have_continued() -> None:
+    """It would otherwise wait in vain for a quorum in which to salvage its step."""
     talk = Talk()
     talk.run_in(1, "ab")
     assert only(talk.change("epoch", "", quorum(2, "b")), ev.AbortWork).left_out
 
 
-def test_the_first_proposer_goes_at_once_and_the_third_a_little_later() -> None:
+def test_the_first_proposer_proposes_immediately_and_the_third_after_a_delay() -> None:
     for name, order in [("a", 0), ("b", 1), ("c", 2)]:
         talk = Talk(name, others="abc", current=quorum(4, "abc"))
         for other in "abc":
@@ -199,7 +202,7 @@ def test_the_first_proposer_goes_at_once_and_the_third_a_little_later() -> None:
 
 
 def test_a_member_counts_its_own_ticket_before_etcd_has_it() -> None:
-    """Each write of the ticket may be lost; the one of the quorum may get through."""
+    """Every write of the ticket may be lost while the write of the quorum succeeds."""
     talk = Talk(others="b")
     talk.hear(ev.Want(version=Version(2, 7)))
     talk.change("tickets", "b", ticket("b", 1))
@@ -207,7 +210,7 @@ def test_a_member_counts_its_own_ticket_before_etcd_has_it() -> None:
     assert [(s.replica_id, s.version) for s in proposal.quorum.seats] == [("a", Version(2, 7)), ("b", FRESH)]
 
 
-def test_a_proposal_is_compared_with_what_it_was_decided_on() -> None:
+def test_a_proposal_is_guarded_by_the_revision_that_it_was_based_on() -> None:
     talk = Talk("b", others="b", current=quorum(4, "a"))
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
@@ -216,8 +219,8 @@ def test_a_proposal_is_compared_with_what_it_was_decided_on() -> None:
     assert (put.revision, put.absent) == (7, ("a",))
 
 
-def test_in_silence_nobody_is_given_up_and_afterwards_the_wait_begins_anew() -> None:
-    """I3: who seems to be gone may have come back unseen."""
+def test_a_stale_view_evicts_no_member_and_restarts_the_timers() -> None:
+    """I3: a member that appears to be missing may have returned in the meantime."""
     talk = Talk("b", others="b", current=quorum(4, "a"))
     talk.hear(ev.Want(version=FRESH))
     talk.change("tickets", "b", ticket("b", 5))
@@ -228,8 +231,8 @@ def test_in_silence_nobody_is_given_up_and_afterwards_the_wait_begins_anew() -> 
     assert only(talk.tick(1.0), ev.PutQuorum)
 
 
-def test_a_frozen_group_gives_its_keys_up_and_takes_them_again() -> None:
-    """Its keeper lives, but nobody should wait for it."""
+def test_a_frozen_group_deletes_its_keys_and_rewrites_them_when_it_resumes() -> None:
+    """Its keeper is alive, but the other members should not wait for the group."""
     talk = Talk()
     talk.run_in(1, "ab")
     effects = talk.hear(ev.Frozen(True))
@@ -241,8 +244,8 @@ def test_a_frozen_group_gives_its_keys_up_and_takes_them_again() -> None:
     assert only(talk.hear(ev.Frozen(False)), ev.Hold)
 
 
-def test_who_stood_still_hears_also_that_the_others_have_gone_on() -> None:
-    """What it holds is old then, and must not be written over their checkpoints."""
+def test_a_suspended_member_learns_that_the_others_have_continued() -> None:
+    """Its state is then old, and must not overwrite their checkpoints."""
     talk = Talk()
     talk.run_in(1, "abc")
     assert not only(talk.hear(ev.Frozen(True)), ev.AbortWork).left_out
@@ -250,7 +253,7 @@ def test_who_stood_still_hears_also_that_the_others_have_gone_on() -> None:
     assert none_of(talk.tick(1.0), ev.AbortWork)
 
 
-def test_a_death_is_proven_and_ends_the_quorum_in_one_transaction() -> None:
+def test_one_transaction_records_a_death_and_aborts_the_quorum() -> None:
     talk = Talk()
     talk.run_in(1, "ab")
     depart = only(talk.hear(ev.Died("SIGKILL", Version(1, 5))), ev.Depart)
@@ -264,7 +267,7 @@ def test_a_death_is_proven_and_ends_the_quorum_in_one_transaction() -> None:
     assert talk.tick(9.0) == []
 
 
-def test_a_new_keeper_goes_on_where_the_dead_one_stopped() -> None:
+def test_a_new_keeper_continues_where_the_dead_keeper_stopped() -> None:
     talk = Talk()
     running = talk.run_in(3, "ab").quorum
     heir = Talk("a", others="b", current=running)
@@ -275,7 +278,7 @@ def test_a_new_keeper_goes_on_where_the_dead_one_stopped() -> None:
     assert ticket_.epoch == 4, "it must never ask for a quorum again that it has left"
 
 
-def test_an_operators_request_is_told_once_and_acknowledged_until_it_is_gone() -> None:
+def test_an_operators_request_is_passed_on_once_and_acknowledged_until_it_is_deleted() -> None:
     talk = Talk()
     talk.run_in(1, "ab")
     effects = talk.change("control", "drain/a", Control(what="drain", replica_id="a"))
@@ -319,8 +322,8 @@ some_events: st.SearchStrategy[ev.Event] = st.one_of(
 @given(st.lists(st.tuples(some_events, st.sampled_from([0.0, 0.1, 1.0, 40.0])), max_size=40))
 @settings(max_examples=400, deadline=None)
 @pytest.mark.slow
-def test_whatever_it_hears_a_member_keeps_its_promises(story: list[tuple[ev.Event, float]]) -> None:
-    """It never goes back, never enters a quorum that it has left or that does not name it, never spins."""
+def test_a_member_keeps_its_promises_for_any_sequence_of_events(story: list[tuple[ev.Event, float]]) -> None:
+    """It never goes back, never spins, and never enters a quorum that it has left or that excludes it."""
     talk = Talk()
     promised = entered = 0
     for event, pause in story:
@@ -341,8 +344,11 @@ def test_whatever_it_hears_a_member_keeps_its_promises(story: list[tuple[ev.Even
                 assert effect.quorum.id > talk.machine.seen.quorum.id
 
 
-def test_changes_that_come_together_are_reacted_to_as_to_what_they_lead_to() -> None:
-    """Hundreds come at once in a large job; what lay in between is history, as after a listing."""
+def test_a_batch_of_changes_has_the_effects_of_its_final_state() -> None:
+    """A large job sends hundreds of changes at once.
+
+    Intermediate states do not matter, as after a listing.
+    """
     talk = Talk()
     talk.run_in(1, "abc")
     changes = [
@@ -356,8 +362,8 @@ def test_changes_that_come_together_are_reacted_to_as_to_what_they_lead_to() -> 
     assert only(talk.machine.handle(*superseded, now=talk.now), ev.AbortWork).why == "superseded by quorum 3"
 
 
-def test_who_stood_still_yields_to_those_who_train_in_an_emptied_etcd() -> None:
-    """I9: it neither puts its old quorum above the running one, nor brings its state into that."""
+def test_a_suspended_member_yields_to_members_that_train_in_a_wiped_etcd() -> None:
+    """I9: it neither restores its old quorum over the running one, nor contributes its state."""
     talk = Talk()
     talk.run_in(7, "ab")
     talk.hear(ev.Silence(True, stood_still=True))
@@ -370,8 +376,8 @@ def test_who_stood_still_yields_to_those_who_train_in_an_emptied_etcd() -> None:
     assert talk.machine.ticket.version == BROKEN
 
 
-def test_who_stood_still_ends_no_quorum_of_those_who_have_counted_up_to_its_number() -> None:
-    """I9: they have begun anew without a checkpoint, so that their quorum is 7 as well, or lower."""
+def test_a_suspended_member_does_not_abort_an_unrelated_quorum_with_its_id() -> None:
+    """I9: the others have restarted without a checkpoint, so their quorum id is also 7, or lower."""
     for number in (7, 3):
         talk = Talk()
         talk.run_in(7, "ab")
@@ -386,8 +392,8 @@ def test_who_stood_still_ends_no_quorum_of_those_who_have_counted_up_to_its_numb
         assert talk.machine.want.left == 0, "a quorum after the running one is not one that it has left"
 
 
-def test_a_quorum_after_those_that_etcd_has_lost_is_numbered_by_the_time() -> None:
-    """I9: the checkpoint may be older than the last quorums, whose numbers nobody remembers."""
+def test_after_etcd_has_lost_quorums_the_next_id_is_derived_from_the_time() -> None:
+    """I9: the checkpoint may be older than the last quorums, whose ids no member remembers."""
     for version, by_time in ((FRESH, False), (Version(3, 40), True)):
         talk = Talk()
         talk.hear(ev.Want(version=version))

@@ -1,4 +1,4 @@
-"""Who averages and votes with whom."""
+"""The sets of ranks that average and vote together."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ def quorum(records: dict[str, Record]) -> Quorum:
     return Quorum(id=7, seats=tuple(Seat(name, "i", FRESH) for name in records))
 
 
-def test_ranks_meet_their_counterparts_where_the_groups_are_alike() -> None:
-    """Whether or not the cut is known."""
+def test_ranks_are_paired_with_their_counterparts_if_the_groups_have_the_same_layout() -> None:
+    """This holds whether or not the sharding layout is known."""
     for cut in ("", "x"):
         records = {name: record(name, 2, cut) for name in "ab"}
         found = [plane_of(quorum(records), records, name, rank) for name in "ab" for rank in range(2)]
@@ -24,8 +24,8 @@ def test_ranks_meet_their_counterparts_where_the_groups_are_alike() -> None:
         assert all(plane.speaks for plane in found)
 
 
-def test_all_ranks_are_one_plane_where_the_groups_differ() -> None:
-    """One of each group speaks for it."""
+def test_all_ranks_form_one_plane_if_the_layouts_differ() -> None:
+    """One rank represents each group."""
     records = {"a": record("a", 2, "x"), "b": record("b", 1, "y"), "c": record("c", 3, "z")}
     places = [("a", 0), ("a", 1), ("b", 0), ("c", 0), ("c", 1), ("c", 2)]
     found = [plane_of(quorum(records), records, name, rank) for name, rank in places]

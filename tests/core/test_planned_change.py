@@ -1,4 +1,4 @@
-"""Planned changes: who joins or leaves, and those who train on notice nothing of it before the vote."""
+"""Planned changes: replicas join or leave, and the training members are not affected before the vote."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from ftkit.core.quorum import Propose, View, Wait, decide
 from tests.core.talk import POLICY, Talk, none_of, only, record, ticket
 
 FIRST = Version(1, 1)
-"""What the first step of the running quorum has led to."""
+"""The version after the first step of the running quorum."""
 
 RUNNING = Quorum(id=1, seats=(Seat("a", "a1", FRESH), Seat("b", "b1", FRESH)))
 
 
 def next_quorum(*others: str, number: int = 2) -> Quorum:
-    """The quorum after the running one: `a`, `b` and newcomers."""
+    """Return the planned successor of the running quorum, with `a`, `b` and joining replicas."""
     seats = [Seat(r, f"{r}1", FIRST) for r in "ab"] + [Seat(r, f"{r}1", FRESH) for r in others]
     return Quorum(id=number, seats=tuple(seats), after=1)
 
 
 def at_work(name: str = "a") -> Talk:
-    """Return a member that trains in quorum 1 with another one."""
+    """Return a member that trains in quorum 1 with one other member."""
     talk = Talk(name)
     talk.run_in(1, "ab")
     talk.hear(ev.Entered(1, FIRST))
@@ -36,15 +36,15 @@ def ask(talk: Talk, name: str, number: int = 2, **more: object) -> list[ev.Effec
     return talk.change("tickets", name, asked)
 
 
-def test_a_quorum_with_a_newcomer_is_proposed_while_the_members_train_on() -> None:
-    """They hold no ticket, and none waits for them to stop."""
+def test_a_quorum_with_a_joiner_is_proposed_while_the_members_keep_training() -> None:
+    """The members hold no ticket, and the proposer does not wait for them to stop."""
     talk = at_work()
     assert none_of(ask(talk, "c"), ev.PutQuorum)
     put = only(talk.tick(max(POLICY.gather_window, PAUSE_S)), ev.PutQuorum).quorum
     assert (put.id, put.seats, put.after) == (2, next_quorum("c").seats, 1)
 
 
-def test_its_members_are_told_of_it_and_nothing_ends() -> None:
+def test_a_planned_quorum_is_offered_to_its_members_and_aborts_nothing() -> None:
     talk = at_work()
     ask(talk, "c")
     effects = talk.change("epoch", "", next_quorum("c"))
@@ -61,7 +61,7 @@ def test_its_members_are_told_of_it_and_nothing_ends() -> None:
         ("abort", "", Abort(epoch=2, by="b", why="b fell"), [1, 2]),
     ],
 )
-def test_a_member_that_fails_ends_both_quorums_and_a_newcomer_only_its_own(
+def test_a_failing_member_aborts_both_quorums_and_a_failing_joiner_only_its_own(
     section: str, name: str, value: object, over: list[int]
 ) -> None:
     talk = at_work()
@@ -71,8 +71,8 @@ def test_a_member_that_fails_ends_both_quorums_and_a_newcomer_only_its_own(
     assert [e.quorum_id for e in effects if isinstance(e, ev.AbortWork)] == over
 
 
-def test_who_waits_to_join_ends_nothing_when_it_fails() -> None:
-    """The others go on without it; it asks again."""
+def test_a_replica_that_waits_to_join_aborts_nothing_when_it_fails() -> None:
+    """The other members continue without it, and it requests a quorum again."""
     talk = Talk("c", current=RUNNING)
     talk.hear(ev.Want(version=FRESH))
     for other in "ab":
@@ -85,7 +85,7 @@ def test_who_waits_to_join_ends_nothing_when_it_fails() -> None:
     assert depart.abort is None
 
 
-def test_one_who_is_to_leave_is_left_out_and_told_when_the_others_can_do_without_it() -> None:
+def test_a_leaving_member_is_offered_the_quorum_that_excludes_it() -> None:
     talk = at_work("b")
     leaving = only(talk.hear(ev.Leaving()), ev.Hold).ticket
     assert leaving is not None
@@ -103,8 +103,8 @@ def test_one_who_is_to_leave_is_left_out_and_told_when_the_others_can_do_without
     assert none_of(gone, ev.AbortWork)
 
 
-def test_who_left_the_running_quorum_does_not_enter_the_one_after_it() -> None:
-    """It was to enter it from a state that it has not reached."""
+def test_a_member_that_left_the_running_quorum_does_not_enter_its_planned_successor() -> None:
+    """It would have to enter that quorum with a state that it has not reached."""
     talk = at_work()
     ask(talk, "c")
     talk.hear(ev.Want(version=FIRST, failed="a step failed", left=1, offered=1))
@@ -129,8 +129,8 @@ def names(answer: Propose | Wait) -> str:
     return "".join(s.replica_id for s in answer.seats) if isinstance(answer, Propose) else ""
 
 
-def test_one_planned_quorum_at_a_time() -> None:
-    """A newcomer that asks meanwhile waits for the next; else none would ever be entered."""
+def test_only_one_planned_quorum_exists_at_a_time() -> None:
+    """A later joiner waits for the next planned quorum. Otherwise no quorum would ever be entered."""
     pending = next_quorum("c")
     assert not names(follow(view(pending, ticket("d", 3), live="abcd"), RUNNING, FIRST, Policy(), 9.0))
     again = view(pending, ticket("c", 3), ticket("d", 3), live="abcd")
@@ -140,8 +140,8 @@ def test_one_planned_quorum_at_a_time() -> None:
     assert names(follow(late, RUNNING, FIRST, Policy(), 9.0 + UNSEEN_S)) == "ab"
 
 
-def test_a_job_that_grows_fast_is_not_interrupted_for_each_newcomer() -> None:
-    """Who leaves waits for nothing."""
+def test_a_fast_growing_job_is_not_interrupted_for_each_joiner() -> None:
+    """A leaving member does not have to wait."""
     asks = view(RUNNING, ticket("c", 2))
     early = follow(asks, RUNNING, FIRST, Policy(), 9.0, begun=8.5)
     assert isinstance(early, Wait)
@@ -151,7 +151,7 @@ def test_a_job_that_grows_fast_is_not_interrupted_for_each_newcomer() -> None:
     assert names(follow(leaves, RUNNING, FIRST, Policy(), 9.0, begun=8.5)) == "a"
 
 
-def test_nobody_is_let_in_who_cannot_reach_a_member_or_for_whom_there_is_no_room() -> None:
+def test_a_joiner_is_not_admitted_if_it_cannot_reach_a_member_or_the_job_is_full() -> None:
     apart = Ticket(replica_id="c", incarnation="c1", epoch=2, unreached=("b",))
     assert not names(follow(view(RUNNING, apart), RUNNING, FIRST, Policy(), 9.0))
     assert not names(follow(view(RUNNING, ticket("c", 2)), RUNNING, FIRST, Policy(max_replicas=2), 9.0))
@@ -161,15 +161,15 @@ def test_nobody_is_let_in_who_cannot_reach_a_member_or_for_whom_there_is_no_room
     assert not names(follow(view(RUNNING, gone), RUNNING, FIRST, Policy(min_replicas=2), 9.0))
 
 
-def test_a_missing_or_a_failed_member_is_no_planned_change() -> None:
-    """I7: who has lost its lease may be at work; who holds a ticket has ended the quorum."""
+def test_a_missing_or_failed_member_prevents_a_planned_change() -> None:
+    """I7: a member without a lease may still be training. A member with a ticket has ended the quorum."""
     gone = view(RUNNING, ticket("c", 2), live="ac", gone_since={"b": 1.0})
     assert not names(follow(gone, RUNNING, FIRST, Policy(), 9.0))
     assert not names(follow(view(RUNNING, ticket("b", 2), ticket("c", 2)), RUNNING, FIRST, Policy(), 9.0))
 
 
-def test_who_only_waited_to_join_does_not_stand_in_for_the_members() -> None:
-    """I1: they may have trained on in the quorum before, which nobody else can know."""
+def test_a_replica_that_only_waited_to_join_does_not_replace_the_members() -> None:
+    """I1: the members may have kept training in the previous quorum, which no other replica can know."""
     alone = view(next_quorum("c"), ticket("c", 3), live="abc")
     assert isinstance(decide(alone, Policy(), 1e6), Wait)
     lost = view(next_quorum("c"), ticket("c", 3), live="c", gone_since={"a": 0.0, "b": 0.0})
@@ -177,16 +177,16 @@ def test_who_only_waited_to_join_does_not_stand_in_for_the_members() -> None:
     assert names(decide(lost, Policy(takeover_after=90.0), 91.0)) == "c"
 
 
-def test_who_comes_with_a_checkpoint_of_the_running_quorum_has_not_been_in_it() -> None:
-    """If those at work stand still before it has healed, they alone hold the newest state (I1)."""
+def test_a_joiner_with_a_checkpoint_of_the_running_quorum_is_not_counted_as_its_member() -> None:
+    """If the training members are suspended before it has healed, only they hold the newest state (I1)."""
     talk = at_work()
     ask(talk, "c", version=Version(1, 40))
     put = only(talk.tick(max(POLICY.gather_window, PAUSE_S)), ev.PutQuorum).quorum
     assert {s.replica_id: s.version for s in put.seats}["a"] > Version(1, 40)
 
 
-def test_those_who_train_before_the_first_commit_are_at_no_later_step() -> None:
-    """So it is with local training: none of them would be at the version that the quorum says."""
+def test_a_planned_quorum_does_not_advance_the_version_of_members_that_have_not_committed() -> None:
+    """In local training, no member would otherwise have the version that the quorum records."""
     talk = Talk("a")
     talk.run_in(1, "ab")
     talk.hear(ev.Entered(1, Version(1, 0)))
@@ -196,8 +196,8 @@ def test_those_who_train_before_the_first_commit_are_at_no_later_step() -> None:
 
 
 @pytest.mark.parametrize("asked", [True, False])
-def test_who_stands_aside_at_its_own_end_was_not_asked_to_leave(asked: bool) -> None:
-    """The others wait for neither, but `ftkit launch` must know who has come to its end."""
+def test_a_member_that_leaves_at_its_own_end_is_not_marked_as_asked_to_leave(asked: bool) -> None:
+    """The other members wait in neither case, but `ftkit launch` must know which groups have finished."""
     talk = at_work()
     assert only(talk.hear(ev.Leaving(asked)), ev.Hold).ticket.leaving
     assert talk.machine.was_asked is asked

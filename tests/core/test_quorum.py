@@ -1,4 +1,4 @@
-"""The six rules of quorum formation, one by one, and against a dumb twin."""
+"""The six rules of quorum formation, tested one by one and against a naive reference implementation."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def quorum(id: int, seats: dict[str, Version], **more: Any) -> Quorum:
 
 
 def view(live: str, tickets: list[Ticket], current: Quorum | None = None, **more: Any) -> View:
-    """Build a view in which the letters of `live` hold member keys, and tickets stand since 0."""
+    """Build a view in which the letters of `live` hold member keys, and all tickets date from time 0."""
     table = {t.replica_id: t for t in tickets}
     more.setdefault("tickets_seen", dict.fromkeys(table, 0.0))
     return View(members={r: record(r) for r in live}, tickets=table, quorum=current, **more)
 
 
 def names(decision: Propose | Wait) -> str:
-    """Return the letters of the members proposed; fail when none are."""
+    """Return the letters of the proposed members, and fail if there is no proposal."""
     assert isinstance(decision, Propose), decision
     return "".join(s.replica_id for s in decision.seats)
 
@@ -49,7 +49,7 @@ def reason(decision: Propose | Wait) -> str:
     return decision.reason
 
 
-def test_the_first_quorum_waits_for_min_replicas_and_then_for_those_who_start_together() -> None:
+def test_the_first_quorum_waits_for_min_replicas_and_then_for_the_gather_window() -> None:
     policy = Policy(min_replicas=2, gather_window=1.0)
     one = view("a", [ticket("a", 1)])
     assert "1 of at least 2" in reason(decide(one, policy, 0.0))
@@ -68,8 +68,8 @@ def test_rule_1_only_live_members_with_a_ticket_for_the_next_quorum_are_candidat
     assert "no member asks" in reason(decide(restarted, POLICY, 1.0))
 
 
-def test_rule_2_a_live_member_is_waited_for_but_not_for_ever() -> None:
-    """A keeper may live while its trainer hangs."""
+def test_rule_2_a_live_member_is_waited_for_but_not_forever() -> None:
+    """A keeper may be alive while its trainer hangs."""
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     seen = view("ab", [ticket("a", 8, V(7, 9))], current)
     decision = decide(seen, POLICY, 3.0)
@@ -79,20 +79,20 @@ def test_rule_2_a_live_member_is_waited_for_but_not_for_ever() -> None:
     assert names(decide(seen, POLICY, 10.0)) == "a"
 
 
-def test_rule_2_nobody_waits_for_one_who_leaves() -> None:
+def test_rule_2_a_leaving_member_is_not_waited_for() -> None:
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     seen = view("ab", [ticket("a", 8, V(7, 9)), ticket("b", 8, V(7, 9), leaving=True)], current)
     assert names(decide(seen, POLICY, 0.0)) == "a"
 
 
-def test_rule_3_too_few_form_no_quorum() -> None:
+def test_rule_3_too_few_members_form_no_quorum() -> None:
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     seen = view("a", [ticket("a", 8, V(7, 9))], current)
     assert "1 of at least 2" in reason(decide(seen, Policy(min_replicas=2), 99.0))
 
 
-def test_rule_4_strangers_wait_until_a_vanished_member_must_have_fenced_itself() -> None:
-    """I3: without proof of death it may still be committing."""
+def test_rule_4_outsiders_wait_until_a_vanished_member_must_have_fenced_itself() -> None:
+    """I3: without proof of death, the member may still be committing."""
     current = quorum(7, {"a": V(6, 9)})
     seen = view("b", [ticket("b", 8)], current, gone_since={"a": 100.0})
     decision = decide(seen, POLICY, 110.0)
@@ -104,14 +104,14 @@ def test_rule_4_strangers_wait_until_a_vanished_member_must_have_fenced_itself()
     assert taken.absent == ("a",)
 
 
-def test_rule_4_proof_of_death_saves_the_wait() -> None:
+def test_rule_4_proof_of_death_ends_the_wait() -> None:
     current = quorum(7, {"a": V(6, 9)})
     dead = {"a": Departed(replica_id="a", incarnation="1", how="SIGKILL")}
     assert names(decide(view("b", [ticket("b", 8)], current, departed=dead), POLICY, 5.0)) == "b"
 
 
-def test_rule_4_a_new_incarnation_is_proof_unless_it_is_old_news() -> None:
-    """The watch of the member keys may lag behind that of the quorum that names a newer incarnation."""
+def test_rule_4_a_new_incarnation_is_proof_of_death_unless_its_key_is_stale() -> None:
+    """The watch of the member keys may lag behind a quorum that names a newer incarnation."""
     current = quorum(7, {"a": V(6, 9)})
     members = {"a": record("a", "2"), "b": record("b")}
     asked = {"b": ticket("b", 8)}
@@ -121,14 +121,14 @@ def test_rule_4_a_new_incarnation_is_proof_unless_it_is_old_news() -> None:
     assert "disappeared without proof" in reason(decide(behind, POLICY, 5.0))
 
 
-def test_rule_4_strangers_never_replace_members_that_are_alive() -> None:
+def test_rule_4_outsiders_never_replace_live_members() -> None:
     current = quorum(7, {"a": V(6, 9)})
     decision = decide(view("ab", [ticket("b", 8)], current), POLICY, 1e6)
     assert decision == Wait(reason="quorum 7 is held by a, who did not ask for a new one")
 
 
-def test_rule_4_one_who_has_not_healed_yet_waits_for_those_who_have_the_state() -> None:
-    """I1: otherwise a short partition in the middle of a heal throws the whole training away."""
+def test_rule_4_a_member_that_has_not_healed_waits_for_the_holders_of_the_state() -> None:
+    """I1: a short partition during a heal would otherwise discard all training."""
     current = quorum(8, {"a": V(7, 100), "b": FRESH})
     seen = view("b", [ticket("b", 9, BROKEN)], current, gone_since={"a": 50.0})
     assert "no live member has a whole state" in reason(decide(seen, POLICY, 60.0))
@@ -137,23 +137,23 @@ def test_rule_4_one_who_has_not_healed_yet_waits_for_those_who_have_the_state() 
     assert names(decide(seen, POLICY, 80.0)) == "bc"
 
 
-def test_rule_4_a_newcomer_with_the_state_that_the_quorum_began_with_does_not_stand_in_for_it() -> None:
-    """I1: a went on from step 100 while c, restored from a checkpoint, is still there."""
+def test_rule_4_a_joiner_with_the_initial_state_of_the_quorum_does_not_replace_its_members() -> None:
+    """I1: a continued from step 100, while c was restored from a checkpoint of that step."""
     current = quorum(8, {"a": V(7, 100), "b": FRESH})
     tickets = [ticket("b", 9, BROKEN), ticket("c", 9, V(7, 100))]
     seen = view("bc", tickets, current, gone_since={"a": 50.0})
     assert "only a had the state of quorum 8" in reason(decide(seen, POLICY, 60.0))
 
 
-def test_rule_5_shrink_only_leaves_newcomers_out_if_enough_members_remain() -> None:
+def test_rule_5_shrink_only_excludes_joiners_if_enough_members_remain() -> None:
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     tickets = [ticket("a", 8, V(7, 9), shrink_only=True), ticket("c", 8)]
     assert names(decide(view("ac", tickets, current), POLICY, 0.0)) == "a"
     assert names(decide(view("ac", tickets, current), Policy(min_replicas=2), 0.0)) == "ac"
 
 
-def test_members_that_only_have_a_question_for_each_other_do_not_wait_for_more() -> None:
-    """One of them has died while they evaluated the model; they go on with that."""
+def test_members_that_only_repeat_a_collective_between_steps_do_not_wait_for_more_members() -> None:
+    """A member has died during an evaluation, and the survivors continue that evaluation."""
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9), "d": V(6, 9)})
     policy = Policy(min_replicas=3)
     asking = [ticket(r, 8, V(7, 9), shrink_only=True, few_will_do=True) for r in "ab"]
@@ -162,8 +162,8 @@ def test_members_that_only_have_a_question_for_each_other_do_not_wait_for_more()
     assert names(decide(view("abc", tickets, current), policy, 0.0)) == "abc"
 
 
-def test_who_is_the_last_to_end_its_script_does_not_wait_for_more() -> None:
-    """It has begun a step that nobody makes. If it is one, the next quorum needs as many as ever."""
+def test_the_last_member_to_end_its_script_does_not_wait_for_more_members() -> None:
+    """It has begun a step that no member makes. For a real step, the next quorum needs `min_replicas`."""
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     for how, decided in (("SIGKILL", False), ("left", True)):
         gone = {"b": Departed(replica_id="b", incarnation="1", how=how)}
@@ -173,21 +173,21 @@ def test_who_is_the_last_to_end_its_script_does_not_wait_for_more() -> None:
     assert "1 of at least 2" in reason(decide(alone, Policy(min_replicas=2), 0.0))
 
 
-def test_rule_5_a_newcomer_that_asks_to_shrink_does_not_keep_itself_out() -> None:
-    """It asked when it was a member, and was left out of the quorum that followed."""
+def test_rule_5_a_joiner_that_asks_for_shrink_only_does_not_exclude_itself() -> None:
+    """It made the request as a member, and the following quorum excluded it."""
     current = quorum(7, {"a": V(6, 9)})
     tickets = [ticket("a", 8, V(7, 9)), ticket("c", 8, V(6, 9), shrink_only=True)]
     assert names(decide(view("ac", tickets, current), POLICY, 0.0)) == "ac"
 
 
-def test_rule_6_the_new_number_is_above_all_that_candidates_have_lived_or_heard_of() -> None:
-    """A job restored from a checkpoint into an empty etcd must not fall behind its own past."""
+def test_rule_6_the_new_id_is_above_all_ids_that_the_candidates_know() -> None:
+    """A job that resumes from a checkpoint with an empty etcd must not reuse its earlier ids."""
     decision = decide(view("ab", [ticket("a", 1, V(41, 9)), ticket("b", 50)]), POLICY, 9.0)
     assert isinstance(decision, Propose)
     assert decision.id == 50
 
 
-def test_spares_are_left_out_but_never_all_who_have_the_newest_state() -> None:
+def test_spares_are_excluded_but_never_all_holders_of_the_newest_state() -> None:
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     policy = Policy(max_replicas=2, join_timeout=0.0)
     tickets = [ticket("a", 8, V(7, 9)), ticket("b", 8, V(7, 9)), ticket("c", 8, V(6, 9))]
@@ -196,8 +196,8 @@ def test_spares_are_left_out_but_never_all_who_have_the_newest_state() -> None:
     assert names(decide(view("abc", tickets, current), policy, 0.0)) == "ac"
 
 
-def test_after_a_clash_of_numbers_an_equal_version_of_strangers_is_not_trusted() -> None:
-    """I8: a wiped etcd let an unrelated job count up to the same quorum and step."""
+def test_after_a_clash_of_ids_an_equal_version_of_an_outsider_is_not_trusted() -> None:
+    """I8: in a wiped etcd, an unrelated job has reached the same quorum id and step."""
     current = quorum(2, {"a": V(1, 5)}, restored=True)
     tickets = [ticket("a", 3, V(1, 5)), ticket("n", 3, V(1, 5))]
     assert names(decide(view("an", tickets, current), POLICY, 0.0)) == "a"
@@ -212,7 +212,7 @@ def test_proposers_are_the_first_live_members_of_the_quorum_or_else_the_lowest_n
     assert proposers(view("", [], current)) == ()
 
 
-def test_an_obituary_needs_this_incarnation_or_one_that_took_its_name() -> None:
+def test_proof_of_death_must_name_this_incarnation_or_its_successor() -> None:
     seat = Seat("a", "1", FRESH)
     other = {"a": Departed(replica_id="a", incarnation="0", how="exit 1")}
     assert obituary(view("a", [], departed=other), seat) is None
@@ -228,7 +228,7 @@ tokens = st.sampled_from("111122")
 
 @st.composite
 def views(draw: st.DrawFn) -> View:
-    """Draw views that need not make sense: the functions must agree on all."""
+    """Draw arbitrary views, including inconsistent ones. Both implementations must agree on all of them."""
     some = st.lists(st.sampled_from("abcd"), unique=True)
     live, asking, seated = draw(some), draw(some), draw(some)
     tickets = {
@@ -280,8 +280,8 @@ policies = st.builds(
 
 @given(views(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=500, deadline=None)
-def test_the_dumb_twin_decides_the_same(seen: View, policy: Policy, now: float) -> None:
-    """Two ways to say one thing; where they differ, one of them is wrong."""
+def test_the_reference_implementation_makes_the_same_decision(seen: View, policy: Policy, now: float) -> None:
+    """If the two implementations differ, one of them is wrong."""
     decision = decide(seen, policy, now)
     if isinstance(decision, Propose):
         assert twin(seen, policy, now) == ("propose", decision.id, (decision.seats, decision.absent))
@@ -293,8 +293,8 @@ def test_the_dumb_twin_decides_the_same(seen: View, policy: Policy, now: float) 
 @given(views(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=500, deadline=None)
 @pytest.mark.slow
-def test_a_wait_that_names_a_time_is_over_by_then(seen: View, policy: Policy, now: float) -> None:
-    """Otherwise the machine would wake up for nothing, again and again."""
+def test_a_wait_with_a_deadline_is_over_at_that_deadline(seen: View, policy: Policy, now: float) -> None:
+    """The state machine would otherwise wake up repeatedly for nothing."""
     dated = {**dict.fromkeys("abcd", 0.0), **seen.tickets_seen, **seen.gone_since}
     seen = msgspec.structs.replace(seen, tickets_seen=dated, gone_since=dated)
     for _ in range(4):
@@ -308,8 +308,8 @@ def test_a_wait_that_names_a_time_is_over_by_then(seen: View, policy: Policy, no
 
 @given(views(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=500, deadline=None)
-def test_a_proposal_is_sane(seen: View, policy: Policy, now: float) -> None:
-    """Sorted, live, enough, not too many, numbered above all before, and with a whole state."""
+def test_every_proposal_is_valid(seen: View, policy: Policy, now: float) -> None:
+    """Its members are sorted, live and within the limits, its id is new, and one state is complete."""
     decision = decide(seen, policy, now)
     if isinstance(decision, Wait):
         return
@@ -325,14 +325,14 @@ def test_a_proposal_is_sane(seen: View, policy: Policy, now: float) -> None:
 
 
 def parted(versions: dict[str, Version], apart: dict[str, str], **policy: Any) -> Propose | Wait:
-    """Let all members of quorum 7 ask for the next; `apart` says whom each of them cannot reach."""
+    """Let all members of quorum 7 request the next one. `apart` lists the members that each cannot reach."""
     current = quorum(7, dict.fromkeys(versions, V(6, 9)))
     tickets = [ticket(r, 8, v, unreached=tuple(apart.get(r, ""))) for r, v in versions.items()]
     return decide(view("".join(versions), tickets, current), Policy(**policy), 0.0)
 
 
-def test_those_who_cannot_reach_each_other_are_not_put_together_again() -> None:
-    """I6: one machine without a network must not keep all others from training."""
+def test_members_that_cannot_reach_each_other_are_separated() -> None:
+    """I6: one host without a network must not stop all other hosts from training."""
     equal = dict.fromkeys("abcd", V(6, 9))
     assert names(parted(equal, {"c": "abd", "a": "c", "b": "c", "d": "c"})) == "abd"
     assert names(parted(equal, {"a": "bcd"})) == "bcd", "it is the only one to say so"
@@ -340,14 +340,14 @@ def test_those_who_cannot_reach_each_other_are_not_put_together_again() -> None:
     assert names(parted(equal, {"a": "x"})) == "abcd", "whoever is not there parts nobody"
 
 
-def test_the_newest_state_is_not_left_out_for_a_network() -> None:
-    """I1: what one member alone has committed is worth more than the greater number."""
+def test_a_partition_does_not_exclude_the_newest_state() -> None:
+    """I1: the steps that only one member has committed outweigh a larger number of members."""
     ahead = {"a": V(6, 9), "b": V(6, 9), "c": V(7, 10)}
     assert names(parted(ahead, {"c": "ab"})) == "c"
     assert names(parted(ahead, {"c": "a"})) == "bc"
 
 
-def test_when_too_few_would_remain_all_meet_again() -> None:
+def test_all_members_try_again_if_too_few_would_remain() -> None:
     assert names(parted(dict.fromkeys("abc", V(6, 9)), {"a": "bc", "b": "ac"}, min_replicas=2)) == "abc"
 
 
@@ -357,7 +357,7 @@ def test_when_too_few_would_remain_all_meet_again() -> None:
     st.integers(1, 3),
 )
 @settings(deadline=None)
-def test_all_meet_or_all_who_meet_can_reach_each_other(
+def test_a_proposal_has_all_members_or_only_members_that_reach_each_other(
     steps: dict[str, int], apart: dict[str, set[str]], least: int
 ) -> None:
     versions = {r: V(6, step) for r, step in steps.items()}
@@ -374,8 +374,8 @@ def test_all_meet_or_all_who_meet_can_reach_each_other(
         assert not any(b in apart.get(a, ()) for a in chosen for b in chosen if a != b)
 
 
-def test_who_stood_still_leaves_the_lead_to_those_who_went_on() -> None:
-    """I9: they may come back from a checkpoint that is newer than its state. It does not wait for ever."""
+def test_a_suspended_member_lets_the_members_that_continued_lead() -> None:
+    """I9: they may return from a checkpoint that is newer than its state. The wait is bounded."""
     left_behind = Ticket(replica_id="c", incarnation="1", epoch=9, version=V(6, 9), stood_still=True)
     dead = {r: Departed(replica_id=r, incarnation="1", how="SIGKILL") for r in "ab"}
     current = quorum(8, {"a": V(7, 20), "b": V(7, 20)})

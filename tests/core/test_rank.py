@@ -1,4 +1,4 @@
-"""One rank's way through its phases; the simulation lets many of them meet."""
+"""The phases of a single rank. The simulation tests many ranks together."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ def quorum(number: int, names: str = "ab", after: int = 0) -> Quorum:
 
 
 def go_on(rank: Rank, now: float = 0.0) -> Phase:
-    """Let the rank, alone in its group, do what comes before its next phase."""
+    """Run the status exchange of a rank that is alone in its group, and return its next phase."""
     rank.apply_group_status(rank.group_status(now), now)
     return rank.phase
 
 
 def greet(rank: Rank, *others: Version, cannot: int = 0, question: int = 0, loop: Loop | None = None) -> None:
-    """Meet the other members, who hold these versions, and have this question; `loop`: of one of them."""
+    """Run the rendezvous with members that have these versions.
+
+    `question` and `loop` describe one of them.
+    """
     mine = rank.greeting()
     asked = [max(mine[2], question), max(mine[3], -question)]
     places = map(max, mine[4:6], (loop or rank.loop).greeting())
@@ -51,7 +54,7 @@ def voting(following: Quorum | None = None, **more: int) -> Rank:
     return rank
 
 
-def test_a_committed_step_is_named_by_the_quorum_in_which_it_was() -> None:
+def test_the_version_of_a_committed_step_names_its_quorum() -> None:
     rank = voting()
     assert rank.conclude(rank.count([0, 7, -7, 99, -99, 7, -7, 0, 0, 0, 0]))
     assert rank.phase is Phase.APPLYING
@@ -60,7 +63,7 @@ def test_a_committed_step_is_named_by_the_quorum_in_which_it_was() -> None:
 
 
 def test_all_ranks_of_a_group_commit_or_none_does() -> None:
-    """Each has voted with its own peers only."""
+    """Each rank has voted only with its counterparts in the other groups."""
     rank = voting()
     mine = rank.count([0, 7, -7, 99, -99, 7, -7, 0, 0, 0, 0])
     assert not rank.conclude([1, *mine[1:]])
@@ -68,8 +71,8 @@ def test_all_ranks_of_a_group_commit_or_none_does() -> None:
     assert rank.version == MINE
 
 
-def test_a_vote_that_failed_leaves_the_version_as_it_was() -> None:
-    """The others may have committed: then this member heals (I4)."""
+def test_a_failed_vote_leaves_the_version_unchanged() -> None:
+    """The other members may have committed, in which case this member heals (I4)."""
     rank = voting()
     assert not rank.conclude(rank.count(None))
     assert go_on(rank) is Phase.OUT
@@ -85,7 +88,7 @@ def test_the_next_quorum_is_entered_at_the_vote_in_which_all_are_ready() -> None
         assert (rank.phase, rank.quorum and rank.quorum.id) == (phase, number)
 
 
-def test_one_whom_the_next_quorum_leaves_out_leaves_with_the_vote() -> None:
+def test_a_member_that_the_next_quorum_excludes_leaves_at_the_vote() -> None:
     rank = voting(quorum(8, "b", after=7))
     rank.leave("drain", 0.0)
     rank.conclude(rank.count([0, 8, -8, 99, -99, 7, -7, 0, 0, 0, 0]))
@@ -94,8 +97,8 @@ def test_one_whom_the_next_quorum_leaves_out_leaves_with_the_vote() -> None:
     assert rank.planned
 
 
-def test_when_all_are_to_leave_they_do_so_with_one_vote() -> None:
-    """A whole job is ended: its members stop at the same step."""
+def test_all_members_can_leave_with_one_vote() -> None:
+    """When a whole job is stopped, its members stop at the same step."""
     for other, phase in [(ALL_LEAVE, Phase.LEAVING), (7, Phase.READY)]:
         rank = ready()
         rank.leave("SIGTERM", 0.0)
@@ -108,7 +111,7 @@ def test_when_all_are_to_leave_they_do_so_with_one_vote() -> None:
         assert (go_on(rank), rank.version) == (phase, Version(7, 100))
 
 
-def test_one_who_is_to_leave_waits_a_moment_for_a_quorum_without_it() -> None:
+def test_a_leaving_member_waits_briefly_for_a_quorum_without_it() -> None:
     rank = ready()
     rank.leave("SIGTERM", 10.0)
     assert go_on(rank, 10.0) is Phase.READY
@@ -117,8 +120,8 @@ def test_one_who_is_to_leave_waits_a_moment_for_a_quorum_without_it() -> None:
 
 
 @pytest.mark.parametrize("switch", [False, True])
-def test_an_update_that_failed_half_way_makes_a_state_that_nobody_trusts(switch: bool) -> None:
-    """I5; at the boundary to another quorum it heals there, and the others lose nothing."""
+def test_a_partly_applied_update_marks_the_state_as_broken(switch: bool) -> None:
+    """I5. If the vote also enters another quorum, the member heals there and the others lose no step."""
     following = quorum(8, after=7) if switch else None
     rank = voting(following)
     to = 8 if switch else 7
@@ -141,8 +144,8 @@ def test_a_half_healed_member_votes_no() -> None:
     assert rank.ballot(ok=True, ready=None)[0] == 1
 
 
-def test_nobody_joins_in_the_middle_of_what_a_newcomer_begins_at_its_top() -> None:
-    """With several optimizers each makes a step: all go on with the same one."""
+def test_no_replica_joins_in_the_middle_of_a_loop_with_several_steps() -> None:
+    """With several optimizers, each makes its own step, and all members must continue with the same one."""
     rank = ready()
     following = quorum(8, "abc", after=7)
     assert rank.offer(following)
@@ -154,8 +157,10 @@ def test_nobody_joins_in_the_middle_of_what_a_newcomer_begins_at_its_top() -> No
 
 
 @pytest.mark.parametrize(("other", "again"), [(2, True), (0, False), (3, False)])
-def test_a_question_is_asked_again_if_all_have_yet_to_hear_the_answer(other: int, again: bool) -> None:
-    """One who has had it is at its next question by now, or in its next step, and would not answer."""
+def test_a_collective_between_steps_is_repeated_only_if_no_member_has_its_result(
+    other: int, again: bool
+) -> None:
+    """A member that has the result is already at its next collective or step, and would not take part."""
     rank = ready(min_replicas=3)
     rank.fail("c has died")
     go_on(rank)
@@ -167,11 +172,11 @@ def test_a_question_is_asked_again_if_all_have_yet_to_hear_the_answer(other: int
     assert rank.all_ask is again
     assert not rank.lacks_members
     rank.question = 0
-    assert rank.lacks_members  # for a step
+    assert rank.lacks_members  # a step needs more members
 
 
-def test_who_cannot_send_its_state_goes_on_without_newcomers_for_a_while() -> None:
-    """Else it would fail with each of them, and end with the only state that there is."""
+def test_a_member_that_cannot_send_its_state_refuses_joiners_for_a_while() -> None:
+    """It would otherwise fail with every joiner, and exit with the only copy of the state."""
     rank = ready()
     following = quorum(8, "abc", after=7)
     assert rank.offer(following)
@@ -183,7 +188,7 @@ def test_who_cannot_send_its_state_goes_on_without_newcomers_for_a_while() -> No
 
 
 def fail_in_step(can_salvage: bool = True) -> Rank:
-    """Return a rank whose peer dies while it computes, and that has agreed with its group on what follows."""
+    """Return a rank whose peer has died during a step, after the status exchange with its group."""
     rank = ready()
     rank.begin()
     rank.fail("b died")
@@ -195,7 +200,7 @@ def fail_in_step(can_salvage: bool = True) -> Rank:
     ("cannot", "other", "phase"),
     [(0, MINE, Phase.COMPUTING), (1, MINE, Phase.READY), (0, FRESH, Phase.HEALING)],
 )
-def test_a_step_is_saved_if_all_can_go_on_with_theirs(cannot: int, other: Version, phase: Phase) -> None:
+def test_a_step_is_salvaged_if_all_members_can_continue_it(cannot: int, other: Version, phase: Phase) -> None:
     rank = fail_in_step()
     assert rank.want(offered=7).shrink_only
     assert rank.offer(quorum(8))
@@ -204,8 +209,8 @@ def test_a_step_is_saved_if_all_can_go_on_with_theirs(cannot: int, other: Versio
     assert not rank.resumes
 
 
-def test_who_is_ahead_in_its_loop_comes_to_its_top_by_itself() -> None:
-    """The others are about to begin the step that it has lost, and would average it with its next one."""
+def test_a_member_that_is_ahead_in_its_loop_continues_alone_to_the_top() -> None:
+    """The others are about to begin the step that it has lost, and would average it with its next step."""
     rank = fail_in_step()
     rank.loop.has_top = True
     rank.loop.end(0)
@@ -220,8 +225,8 @@ def test_who_is_ahead_in_its_loop_comes_to_its_top_by_itself() -> None:
         assert (rank.phase is Phase.COMPUTING) is counts
 
 
-def test_a_rank_waits_for_another_one_of_its_group_that_is_still_in_a_lost_step() -> None:
-    """They meet in collectives of the script's, such as FSDP's, and go through each step together."""
+def test_a_rank_waits_for_a_rank_of_its_group_that_is_still_in_a_lost_step() -> None:
+    """The ranks share the script's collectives, such as FSDP's, and must run each step together."""
     rank = ready()
     words = rank.group_status(0.0)
     rank.apply_group_status([*words[:-1], 1], 0.0)
@@ -231,7 +236,7 @@ def test_a_rank_waits_for_another_one_of_its_group_that_is_still_in_a_lost_step(
 
 
 def test_a_step_that_is_lost_for_one_rank_of_a_group_is_lost_for_all() -> None:
-    """One would wait for a quorum while the others wait for it in a collective of the script's."""
+    """One rank would otherwise wait for a quorum while the others wait for it in the script's collective."""
     assert not fail_in_step(can_salvage=False).resumes
     rank = ready()
     rank.begin()
@@ -244,19 +249,19 @@ def test_a_step_that_is_lost_for_one_rank_of_a_group_is_lost_for_all() -> None:
     assert (saved.phase, saved.resumes) == (Phase.OUT, True), "with the others, though it had no error itself"
 
 
-def test_one_who_is_to_leave_gives_up_the_step_that_it_saves() -> None:
-    """No quorum will be offered to it any more."""
+def test_a_leaving_member_abandons_the_step_that_it_is_salvaging() -> None:
+    """The keeper will not offer it another quorum."""
     rank = fail_in_step()
     rank.leave("SIGTERM", 1.0)
     assert go_on(rank, 1.0) is Phase.LEAVING
 
 
-def test_a_vote_that_was_broken_off_leaves_nothing_to_go_on_with() -> None:
-    """A signal handler of the script's has raised, and the script has caught it."""
+def test_an_interrupted_vote_ends_the_quorum() -> None:
+    """The script's signal handler has raised an exception, and the script has caught it."""
     assert go_on(voting()) is Phase.OUT
 
 
-def test_news_of_a_quorum_may_come_before_it() -> None:
+def test_the_failure_of_a_quorum_may_be_reported_before_its_offer() -> None:
     rank = ready()
     rank.fail("c died", quorum_id=8)
     assert not rank.error
@@ -266,7 +271,7 @@ def test_news_of_a_quorum_may_come_before_it() -> None:
     assert rank.error == "c died"
 
 
-def test_who_left_a_quorum_does_not_enter_the_one_that_was_to_follow_it() -> None:
+def test_a_rank_that_left_a_quorum_does_not_enter_its_planned_successor() -> None:
     rank = ready()
     rank.fail("b died")
     go_on(rank)
@@ -274,7 +279,7 @@ def test_who_left_a_quorum_does_not_enter_the_one_that_was_to_follow_it() -> Non
     assert rank.offer(quorum(9, after=8)), "but it may join those who have gone on"
 
 
-def test_after_enough_failures_there_is_no_use_in_trying_again() -> None:
+def test_a_rank_gives_up_after_too_many_failures() -> None:
     rank = Rank("a", max_retries=2)
     for number in range(1, 4):
         assert not rank.gave_up

@@ -1,4 +1,4 @@
-"""What the watches have shown, since when, and how far it can be believed."""
+"""The cached view of etcd: what the watches have reported, since when, and how far it can be trusted."""
 
 from __future__ import annotations
 
@@ -30,37 +30,37 @@ def quorum(id: int, revision: int, **incarnations: str) -> ev.Changed:
 
 
 def seen(*events: ev.Listed | ev.Changed) -> Seen:
-    """Absorb events, one each second."""
+    """Apply events, one per second."""
     made = Seen()
     for now, event in enumerate(events):
         made.absorb(event, float(now))
     return made
 
 
-def test_a_listing_replaces_all_that_was_known() -> None:
+def test_a_listing_replaces_all_known_keys_of_its_section() -> None:
     made = seen(put("a", "a1", 1), ev.Listed("members", (put("b", "b1", 2),)))
     assert set(made.members) == {"b"}
     assert made.listed == {"members"}
 
 
-def test_an_absence_counts_from_the_first_sight_of_it() -> None:
+def test_an_absence_counts_from_when_it_is_first_seen() -> None:
     made = seen(put("a", "a1", 1), quorum(1, 2, a="a1"), gone("a", 3), put("b", "b1", 4))
     assert made.gone_since == {"a": 2.0}
 
 
-def test_an_absence_counts_from_the_quorum_that_names_the_member_at_the_earliest() -> None:
-    """It may have been gone before, been started again, and joined unseen: the watches lag."""
+def test_an_absence_counts_from_the_start_of_the_quorum_at_the_earliest() -> None:
+    """The member may have been missing, restarted and rejoined unnoticed, because the watches lag."""
     made = seen(put("a", "a1", 1), quorum(1, 2, a="a1"), gone("a", 3), quorum(2, 9, a="a2"))
     assert made.gone_since == {"a": 3.0}
 
 
-def test_an_absence_counts_anew_after_a_listing() -> None:
-    """A member may have been back, at work, in the gap between two watches (I3)."""
+def test_an_absence_restarts_after_a_listing() -> None:
+    """A member may have returned and trained in the gap between two watches (I3)."""
     made = seen(put("a", "a1", 1), quorum(1, 2, a="a1"), gone("a", 3), ev.Listed("members"))
     assert made.gone_since == {"a": 3.0}
 
 
-def test_clocks_restart_after_a_silence() -> None:
+def test_timers_restart_after_etcd_was_silent() -> None:
     made = seen(quorum(1, 2, a="a1"), put("b", "b1", 3))
     made.absorb(ev.Changed("tickets", "b", Ticket(replica_id="b", incarnation="b1", epoch=2)), 4.0)
     made.restart_clocks(50.0)
@@ -68,7 +68,7 @@ def test_clocks_restart_after_a_silence() -> None:
     assert made.tickets_seen == {"b": 50.0}
 
 
-def test_a_ticket_counts_while_it_stands() -> None:
+def test_a_ticket_is_dated_only_while_it_is_valid() -> None:
     made = seen(put("b", "b1", 1))
     ticket = Ticket(replica_id="b", incarnation="b1", epoch=2, version=Version(1, 5))
     made.absorb(ev.Changed("tickets", "b", ticket, 2), 7.0)
@@ -78,7 +78,7 @@ def test_a_ticket_counts_while_it_stands() -> None:
 
 
 def test_a_record_older_than_the_quorum_is_no_proof_that_its_member_was_replaced() -> None:
-    """The quorum names a2; that the members' watch still shows a1 means that it is late."""
+    """The quorum names a2. The watch of the members still shows a1 only because it lags."""
     made = seen(put("a", "a1", 1), quorum(2, 9, a="a2"))
     assert obituary(made, Seat("a", "a2", FRESH)) is None
     made.absorb(put("a", "a2", 8), 3.0)
@@ -90,8 +90,8 @@ def test_a_record_newer_than_the_quorum_is_proof() -> None:
     assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
 
 
-def test_an_incarnation_that_was_seen_to_be_followed_is_past_whatever_the_revisions() -> None:
-    """The proposer did not know yet, and named the one that is gone."""
+def test_a_replaced_incarnation_counts_as_dead_regardless_of_revisions() -> None:
+    """The proposer did not know of the replacement yet, and named the dead incarnation."""
     made = seen(put("a", "a1", 1), put("a", "a2", 2), quorum(2, 5, a="a1"))
     assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
     made = seen(put("a", "a1", 1), gone("a", 2), put("a", "a2", 3), quorum(2, 5, a="a1"))
@@ -109,8 +109,8 @@ def test_an_effect_is_repeated_until_it_changes_or_is_cleared() -> None:
     assert not repeat.due("hold", "y", 99.0, once=True)
 
 
-def test_an_effect_that_stays_without_answer_is_repeated_less_and_less_often() -> None:
-    """A thousand members that each write twice a second would keep an etcd that is late from catching up."""
+def test_an_unconfirmed_effect_is_repeated_with_backoff() -> None:
+    """A thousand members that each write twice a second would keep a slow etcd from catching up."""
     repeat = Repeater()
     times = [now / 10 for now in range(200) if repeat.due("hold", "x", now / 10)]
     assert times == [0.0, 0.5, 1.5, 3.5, 5.5, 7.5, 9.5, 11.5, 13.5, 15.5, 17.5, 19.5]
@@ -125,7 +125,7 @@ INCARNATIONS = ("1", "2")
 
 @st.composite
 def news(draw: st.DrawFn) -> ev.Listed | ev.Changed:
-    """Anything that a watch of three members may show."""
+    """Draw any event that a watch of three members may report."""
     section = draw(st.sampled_from(["members", "tickets", "departed", "epoch"]))
     values: dict[str, st.SearchStrategy[object]] = {
         "members": st.builds(record, st.just("x"), st.sampled_from(INCARNATIONS)),
@@ -154,8 +154,8 @@ def news(draw: st.DrawFn) -> ev.Listed | ev.Changed:
 @given(st.lists(news(), max_size=25))
 @settings(max_examples=300, deadline=None)
 @pytest.mark.slow
-def test_what_is_kept_up_change_by_change_is_what_a_look_at_all_finds(script: list) -> None:
-    """A change costs the same in a job of any size, since only the member that it concerns is looked at."""
+def test_incremental_updates_give_the_same_view_as_a_full_scan(script: list) -> None:
+    """A change has the same cost in a job of any size, because only the affected member is examined."""
     made = Seen()
     since: dict[tuple[str, str], float] = {}
     for now, event in enumerate(script):

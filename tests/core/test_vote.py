@@ -1,4 +1,4 @@
-"""The vote: all members read the same verdict."""
+"""The vote: all members derive the same verdict."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def reduce(*ballots: list[int]) -> list[int]:
     return [max(column) for column in zip(*ballots, strict=True)]
 
 
-def test_a_step_commits_when_all_say_ok_at_one_step_of_one_quorum() -> None:
+def test_a_step_commits_when_all_members_vote_yes_for_the_same_step_and_quorum() -> None:
     good = ballot(**GOOD)  # type: ignore[arg-type]
     assert tally(reduce(good, good), participants=2, min_replicas=2).commit
 
@@ -29,7 +29,9 @@ def test_a_step_commits_when_all_say_ok_at_one_step_of_one_quorum() -> None:
         ({"quorum_id": 8}, "different quorums .7 to 8."),
     ],
 )
-def test_one_dissenter_is_enough_and_the_verdict_says_why(other: dict[str, int], why: str) -> None:
+def test_one_dissenting_ballot_prevents_the_commit_and_the_verdict_says_why(
+    other: dict[str, int], why: str
+) -> None:
     verdict = tally(
         reduce(ballot(**GOOD), ballot(**{**GOOD, **other})),  # type: ignore[arg-type]
         participants=2,
@@ -47,7 +49,7 @@ def test_too_few_participants_commit_nothing() -> None:
 
 @pytest.mark.parametrize(("ready", "next_"), [((8, 8), 8), ((8, 7), 7), ((8, 9), 7)])
 def test_the_next_quorum_is_entered_when_all_are_ready_for_it(ready: tuple[int, int], next_: int) -> None:
-    """So all change at one boundary, and whoever is not ready yet costs nobody anything."""
+    """All members switch at the same step boundary, and a member that is not ready delays no step."""
     ballots = [ballot(**{**GOOD, "next": n}) for n in ready]  # type: ignore[arg-type]
     verdict = tally(reduce(*ballots), participants=2, min_replicas=1)
     assert (verdict.commit, verdict.next) == (True, next_)
@@ -59,8 +61,10 @@ votes = st.builds(
 
 
 @given(st.lists(votes, min_size=1, max_size=5), st.integers(1, 4))
-def test_the_verdict_is_what_reading_all_ballots_would_give(ballots: list[list[int]], least: int) -> None:
-    """MAX over a few integers loses nothing that matters."""
+def test_the_reduced_ballots_give_the_same_verdict_as_all_ballots(
+    ballots: list[list[int]], least: int
+) -> None:
+    """A MAX over a few integers keeps all information that the verdict needs."""
     verdict = tally(reduce(*ballots), participants=len(ballots), min_replicas=least)
     same = len({(b[3], b[5]) for b in ballots}) == 1
     assert verdict.commit == (same and not any(b[0] for b in ballots) and len(ballots) >= least)

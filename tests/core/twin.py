@@ -1,6 +1,7 @@
-"""`decide` once more, as dumb as possible: every seat is put into a box, then each rule looks into the boxes.
+"""A naive reference implementation of `decide`: classify every seat, then apply each rule to the classes.
 
-Slow, without reasons, and written from the design alone; the tests compare it with the real one.
+It is slow, gives no reasons, and was written from the design alone. The tests compare it with the real
+implementation.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from ftkit.core.model import FRESH, Policy, Seat, Ticket
 from ftkit.core.quorum import View
 
 Answer = tuple[str, object, object]
-"""("propose", id, seats with who must be absent) or ("wait", until, None)."""
+"""Either ("propose", id, the seats and the members that must be absent) or ("wait", until, None)."""
 
 
 def box(view: View, seat: Seat) -> str:
-    """Say in which state a member of the current quorum is."""
+    """Classify a member of the current quorum."""
     record = view.members.get(seat.replica_id)
     departed = view.departed.get(seat.replica_id)
     if record is not None and record.incarnation == seat.incarnation:
@@ -33,7 +34,7 @@ def box(view: View, seat: Seat) -> str:
 
 
 def asks(view: View, name: str) -> Ticket | None:
-    """Return the ticket of a live member for a quorum to come."""
+    """Return a live member's ticket for a future quorum."""
     now = 0 if view.quorum is None else view.quorum.id
     for other, ticket in view.tickets.items():
         for holder, record in view.members.items():
@@ -60,7 +61,7 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
         s.replica_id
         for s in seats
         if boxes[s.replica_id] == "asks"
-        and (not planned or tickets[s.replica_id].version >= newest_then)  # else it only waited to join
+        and (not planned or tickets[s.replica_id].version >= newest_then)  # otherwise it only waited to join
     ]
     gone = {s[:2] for s in seats if s.replica_id not in live}
     left = {(d.replica_id, d.incarnation) for d in view.departed.values() if d.how == "left"}
