@@ -11,12 +11,12 @@ from typing import Any
 from ftkit.config.values import WILDCARDS, write
 
 _ORDERED = (
-    ("outage_grace", "takeover_after", True, "a member cut off must stop before the others replace it"),
-    ("lease_ttl", "outage_grace", True, "a short silence of etcd must cost a lease before it stops training"),
-    ("freeze_grace", "outage_grace", False, "members must be back before the others stop committing"),
-    ("suspect_grace", "collective_timeout", True, "a suspect must be given up before the collective does"),
-    ("rendezvous_timeout", "join_timeout", False, "a failed rendezvous must end before the next is given up"),
-    ("rendezvous_timeout", "heal_timeout", False, "healing takes longer than meeting"),
+    ("outage_grace", "takeover_after", True, "a partitioned member must stop before it is replaced"),
+    ("lease_ttl", "outage_grace", True, "a lease must expire before an etcd outage stops training"),
+    ("freeze_grace", "outage_grace", False, "a freeze must be detected before commits stop"),
+    ("suspect_grace", "collective_timeout", True, "a suspect must be evicted before the collective fails"),
+    ("rendezvous_timeout", "join_timeout", False, "a rendezvous must time out before the next quorum forms"),
+    ("rendezvous_timeout", "heal_timeout", False, "a heal takes longer than a rendezvous"),
     ("join_timeout", "quorum_timeout", False, "the wait for one member is part of the wait for the quorum"),
 )
 """The settings that must be ordered: (lower, higher, whether strictly lower, reason)."""
@@ -50,7 +50,7 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
         problems += _group_problems(found, origin, environ)
     if found["advertise"] in WILDCARDS:
         problems.append(
-            f"advertise ({found['advertise']}) is no address that others could reach: name a real one"
+            f"advertise ({found['advertise']}) is not an address that others can reach: give a real one"
         )
     return problems + etcd_problems(found)
 

@@ -19,7 +19,7 @@ def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, fro
     if 0 < quorum.after <= want.left:
         return f"it has left quorum {quorum.after}"
     if seat is None or seat.version != want.version:
-        return "the quorum rests on a stale view of its version"
+        return "the quorum is based on a stale view of its version"
     if seen.abort is not None and seen.abort.epoch >= quorum.id:
         return seen.abort.why or "the quorum was aborted"
     dead = [s.replica_id for s in seen.in_doubt(quorum) if obituary(seen, s) is not None]

@@ -378,7 +378,9 @@ class Member:
         running, want = self.running, self.want
         if running is not None and running.id not in self._over:
             self._over[running.id] = True
-            self._out.append(ev.AbortWork(running.id, "the others have begun anew meanwhile", left_out=True))
+            self._out.append(
+                ev.AbortWork(running.id, "the other members have restarted the job", left_out=True)
+            )
         elif want is not None and want.version > BROKEN:
             self.want = msgspec.structs.replace(want, version=BROKEN, left=0)  # it must heal
             self._renew_ticket()

@@ -31,7 +31,7 @@ def follow(
         return Wait(reason="the running quorum is not in etcd yet")
     asking = {r: t for r in view.tickets_seen if (t := standing_ticket(view, r)) is not None}
     if not asking and not view.gone_since and current.after in (0, running.id):
-        return Wait(reason="nobody joins or leaves")
+        return Wait(reason="no replica is joining or leaving")
     inside = {(s.replica_id, s.incarnation) for s in running.seats}
     out = [r for r, t in asking.items() if (r, t.incarnation) in inside and not t.leaving]
     missing = [s.replica_id for s in running.seats if not is_live(view, s)]
@@ -51,9 +51,9 @@ def follow(
     room = policy.max_replicas - len(staying) if policy.max_replicas else len(kept) + len(newcomers)
     seats = tuple(sorted([*staying, *[*kept, *newcomers][: max(room, 0)]]))
     if not staying or len(seats) < policy.min_replicas:
-        return Wait(reason=f"too few would remain of quorum {running.id}", until=until)
+        return Wait(reason=f"too few members of quorum {running.id} would remain", until=until)
     if until is not None or (current.id == running.id and len(staying) == len(seats) == len(running.seats)):
-        return Wait(reason="nobody can join yet", until=until)
+        return Wait(reason="no replica can join yet", until=until)
     reason = describe({s.replica_id for s in running.seats}, {s.replica_id for s in seats})
     return Propose(id=next_id(view, asking.values()), seats=seats, reason=reason, after=running.id)
 

@@ -142,7 +142,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         return Wait(reason=f"{len(chosen)} of at least {policy.min_replicas} replica groups are ready")
     best = max(candidates[r].version for r in chosen)
     if best < FRESH:
-        return Wait(reason="no live member has a whole state; one that has must join")
+        return Wait(reason="no live member has a complete state; a replica that has one must join")
 
     given_up = []
     newest = max((candidates[r].version for r in old), default=BROKEN)
@@ -240,7 +240,7 @@ def _wait_to_replace(
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
         return Wait(
-            reason=f"quorum {quorum_id(view)} is held by {_names(alive)}, who did not ask for a new one"
+            reason=f"quorum {quorum_id(view)} is held by {_names(alive)}, which did not request a new quorum"
         )
     since = max((_missing_since(view, s, begun, now) for s in unproven), default=None)
     if since is None or now >= since + policy.takeover_after:
@@ -270,8 +270,8 @@ def _wait_to_lead(
     until = max(view.tickets_seen.get(r, now) for r in chosen) + policy.takeover_after
     if now >= until or view.finished is not None or not all(candidates[r].stood_still for r in chosen):
         return None
-    who = f"{_names(chosen)} stood still while others may have gone on"
-    return Wait(reason=f"{who}; waiting {until - now:.1f} s for them to come back", until=until)
+    who = f"other members may have continued during the suspension of {_names(chosen)}"
+    return Wait(reason=f"{who}; waiting {until - now:.1f} s for those members to return", until=until)
 
 
 def _wait_for_expected(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:

@@ -43,14 +43,14 @@ class Phase(Enum):
     """The next action of a rank."""
 
     OUT = "ask for a quorum, and wait until one is offered"
-    MEETING = "connect to the members of the quorum, and tell each other who holds which version"
-    COMPARING = "tell each other which bits they hold, so that nobody receives wrong ones"
-    HEALING = "send the state to who is behind, or receive it"
+    MEETING = "connect to the members of the quorum, and exchange versions"
+    COMPARING = "exchange state hashes, so that no member heals from a diverged source"
+    HEALING = "send the state to the members that are behind, or receive it"
     READY = "begin a step"
     COMPUTING = "compute gradients and average them"
     VOTING = "vote on whether the step counts"
     APPLYING = "apply the update"
-    LEAVING = "say goodbye"
+    LEAVING = "leave the job"
 
 
 class Rank:
@@ -289,7 +289,7 @@ class Rank:
 
         Their element-wise maximum over all members goes to `met`.
         """
-        assert self.quorum is not None, "there is somebody to meet"
+        assert self.quorum is not None, "the rank is in a quorum"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
         numbers += self.loop.greeting()
         own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
@@ -299,7 +299,7 @@ class Rank:
 
     def met(self, greetings: Sequence[int]) -> Plan:
         """Finish the rendezvous, and decide whether to continue the running step, heal, or begin a step."""
-        assert self.quorum is not None, "somebody was met"
+        assert self.quorum is not None, "the rank is in a quorum"
         self.joins = False
         lost, differ, last, first, *numbers = greetings
         self.drift.found = bool(differ)
@@ -311,7 +311,7 @@ class Rank:
         made = plan(self.quorum, self.replica_id, versions=versions, new=new, init_sync=self._init_sync)
         self.plan = made
         if made.version < FRESH:
-            self.fail("no member of it has a whole state")
+            self.fail("no member of the quorum has a complete state")
         elif not made.heals:
             self._reach(made.version.step)
         self._compare_with_writer(made, since[0])
@@ -331,7 +331,7 @@ class Rank:
 
     def _compare_with_writer(self, made: Plan, writer_since: int) -> None:
         """Decide whether this member must report the end of the job, too: the writer may overshoot it."""
-        assert self.quorum is not None, "its members have met"
+        assert self.quorum is not None, "the rendezvous has succeeded"
         if self.quorum.seats[0].replica_id in made.healing:
             writer_since = made.version.step
         since = self.trains_since
@@ -339,7 +339,7 @@ class Rank:
 
     def _check_finished(self, made: Plan) -> None:
         """Leave a finished job at once if no member has its result: the script might save an old state."""
-        assert self.quorum is not None, "its members have met"
+        assert self.quorum is not None, "the rendezvous has succeeded"
         final = self.quorum.finished_at
         self.holds_result = final is not None and made.version.step >= final - 1
         if final is not None and not self.holds_result:
@@ -348,7 +348,7 @@ class Rank:
 
     def _settle(self) -> None:
         """Choose the phase that gives all members the same state, when no step is running."""
-        assert self.plan is not None, "all have met"
+        assert self.plan is not None, "the rendezvous has succeeded"
         if self.drift.must_compare(self.plan):
             self.phase = Phase.COMPARING
         else:
@@ -392,7 +392,7 @@ class Rank:
     def compared(self, numbers: Sequence[int]) -> Plan:
         """Evaluate the members' hashes. A member that has diverged heals like a member that is behind."""
         assert self.quorum is not None, "there are members"
-        assert self.plan is not None, "all have met"
+        assert self.plan is not None, "the rendezvous has succeeded"
         held = [Held(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
         self.plan = made = without_drifted(self.plan, self.quorum, self.replica_id, held)
         self.drift.compared(made, self.replica_id)
@@ -422,7 +422,7 @@ class Rank:
         That state needs its own version, because a member that has trained must not be reinitialized from
         another member.
         """
-        assert self.quorum is not None, "it has been joined"
+        assert self.quorum is not None, "the rank has joined a quorum"
         self.rests = True
         self.trains_since = 0  # in local training each member makes its own number of rounds, and may go on
         if self.version == FRESH:
@@ -502,7 +502,7 @@ class Rank:
         """Record that the update was applied only in part, so that this rank must heal (I5)."""
         self.version = BROKEN
         if self._next is None:
-            self.fail(f"the update failed half way: {why}", own=True)
+            self.fail(f"the update failed halfway: {why}", own=True)
         self._go_on()
 
     def _go_on(self) -> None:
@@ -511,7 +511,7 @@ class Rank:
         self.phase = Phase.READY
         if following is None and not self._all_leave:
             return
-        assert self.quorum is not None, "it ends now"
+        assert self.quorum is not None, "the rank is in a quorum"
         self._left, self.failed = self.quorum.id, ""
         self.following = None
         if following is None or following.seat(self.replica_id) is None:

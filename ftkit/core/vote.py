@@ -46,7 +46,7 @@ def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Ve
     elif participants < min_replicas:
         why = f"{participants} participants, at least {min_replicas} are needed"
     elif taken_max != -taken_min:
-        why = "members have come to different places of their data"
+        why = "the members are at different positions in their data"
     elif digest_max != -digest_min:
         why, differ = "the members hold different states", True
     following = next_max if next_max == -next_min else quorum_max

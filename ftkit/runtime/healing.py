@@ -75,7 +75,7 @@ class Healer:
         data = self._connections.data
         if isinstance(self._transport, DistributedTransport) and not data.takes_host_tensors:
             raise ConfigError(
-                f"transport=pg: the live state cannot travel over {type(data).__name__}; use transport=http"
+                f"transport=pg: the live state cannot be sent over {type(data).__name__}; use transport=http"
             )
 
     @property
@@ -134,7 +134,7 @@ class Healer:
             healed, failure = self.exchange(plan, records, rank)
             if isinstance(failure, UnsupportedState) and plan.version.step == 0:
                 raise ConfigError(
-                    f"`state_dict` returns what cannot be sent to a newcomer: {failure}"
+                    f"`state_dict` returns a value that cannot be sent to a joining replica: {failure}"
                 ) from None
             failures = 0
             if failure is None or plan.heals:  # a failed source must not let the others wait for its state
@@ -247,14 +247,14 @@ class Healer:
 
         This runs on the training thread. An error affects only the borrowers.
         """
-        assert isinstance(self._transport, HTTPTransport), "else nobody lends"
+        assert isinstance(self._transport, HTTPTransport), "only this transport can lend"
         with self._lends:
             if self._lends_in != quorum_id:  # the borrowers are no longer waiting
                 return
             try:
                 self._transport.publish(f"{quorum_id}.inner", {"state": save()}, snapshot=True)
             except Exception as error:
-                logger.warning("a newcomer begins without what `state_dict` returns here: %r", error)
+                logger.warning("a joining replica starts without the result of `state_dict`: %r", error)
                 with suppress(TransportError):  # this process may be about to exit
                     self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
 
@@ -287,14 +287,14 @@ class Healer:
             data = self._connections.formed()
             rank, size = data.rank, data.size
         except GroupError as error:  # another quorum will follow, and need not repeat the heal
-            logger.warning("the live state travels over HTTP alone: %s", first_line(error))
+            logger.warning("the live state is sent over HTTP only: %s", first_line(error))
             return
         group = Group(
             data,
             f"quorum {quorum_id}",
             rank=rank,
             size=size,
-            abort=lambda: data.abort("a heal over it was given up"),
+            abort=lambda: data.abort("a heal over this group was aborted"),
             timeout_s=data.timeout_s,
         )
         self._transport.configure(group)
@@ -331,7 +331,9 @@ class Healer:
                 shards, name, into, deadline_s=self._timeout_s, progress=told.append
             )
         else:
-            raise ConfigError("this transport cannot receive the state of a group that divides it otherwise")
+            raise ConfigError(
+                "this transport cannot receive the state of a group with another sharding layout"
+            )
         return state, told[0]
 
 

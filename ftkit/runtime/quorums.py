@@ -178,7 +178,9 @@ class Quorums:
             self.connections.meet_ahead(offer.quorum, offer.records)
             self.mailbox.wake()
         except GroupError as error:
-            logger.debug("quorum %d was not met ahead: %s", offer.quorum.id, first_line(error))
+            logger.debug(
+                "could not connect ahead to the members of quorum %d: %s", offer.quorum.id, first_line(error)
+            )
             following = self.rank.following
             if following is offer.quorum and self.rank.must_meet(following) and self.fail(error):
                 self.cut()
@@ -294,8 +296,8 @@ class Quorums:
             if left <= 0:
                 if until is None and rank.version == BROKEN:
                     raise HealError(
-                        "this member has lost its state while it received another one, and for "
-                        f"{limit:g} s nobody has come who has a whole one: it must be started again"
+                        "the state transfer was interrupted, and no replica with a complete state joined "
+                        f"within {limit:g} s; restart this replica"
                     )
                 if until is None:
                     raise QuorumTimeout(f"no quorum formed within {limit:g} s: {mailbox.waiting}")
@@ -310,7 +312,7 @@ class Quorums:
     def _want(self, offered: int) -> tuple[str, ...]:
         unreached = unreachable(self._unmet, REACH_S) if self._unmet else ()
         if unreached:
-            logger.warning("no connection to %s, who are live members", ", ".join(unreached))
+            logger.warning("cannot connect to %s, although etcd lists them as alive", ", ".join(unreached))
         self._keeper.send(self.rank.want(offered=offered, unreached=unreached))
         return unreached
 
@@ -325,7 +327,7 @@ class Quorums:
             # A joining replica has lost nothing: the training members only left their quorum differently than
             # planned.
             level = logging.INFO if self.rank.joins else logging.WARNING
-            logger.log(level, "quorum %d came to nothing: %s", quorum.id if quorum else 0, first_line(error))
+            logger.log(level, "quorum %d failed to start: %s", quorum.id if quorum else 0, first_line(error))
             own, plan = self.healer.is_own_fault(error), self.rank.plan
             if own and plan is not None and not plan.heals:
                 self.rank.could_not_serve()
@@ -340,7 +342,7 @@ class Quorums:
         A joining replica waits here until the members finish their step.
         """
         rank, quorum = self.rank, self.rank.quorum
-        assert quorum is not None, "there is somebody to meet"
+        assert quorum is not None, "the rank is in a quorum"
         self.progress.mark(StepPhase.CONFIGURING)
         with self._waiting():
             self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
@@ -394,7 +396,7 @@ class Quorums:
         """Send the state to the members that are behind, or receive it."""
         rank, quorum, plan = self.rank, self.rank.quorum, self.rank.plan
         assert quorum is not None, "there are members"
-        assert plan is not None, "and a plan"
+        assert plan is not None, "the rendezvous has made a plan"
         self.progress.mark(StepPhase.HEALING)
         if plan.heals:
             self.record("healing", sources=list(plan.sources))
@@ -442,13 +444,13 @@ class Quorums:
         self.say_goodbye(planned=self.rank.planned, finished=self.finished)
         if why == FINISHED:
             logger.warning(
-                "nothing is left to do: the others have finished training job %r meanwhile. To train anew, "
+                "nothing is left to do: the others have finished training job %r. To train again, "
                 "give all members a new run_id (FTKIT_RUN_ID) or another job name",
                 self.settings.job,
             )
             raise AlreadyFinished(0)
         logger.info("left the job at step %d: %s", self.rank.version.step, why)
-        raise Left(f"left the job in order ({why})")
+        raise Left(f"left the job gracefully ({why})")
 
     def say_goodbye(self, *, planned: bool = False, how: str = "left", finished: bool = False) -> None:
         """Tell the keeper that this process exits gracefully, and wait until etcd has recorded it.
@@ -477,4 +479,4 @@ class Quorums:
         silence = self.mailbox.silence_s()
         if silence <= self.settings.outage_grace:
             return None
-        return f"no word from etcd for {silence:.0f} s (outage_grace)"
+        return f"no response from etcd for {silence:.0f} s (outage_grace)"

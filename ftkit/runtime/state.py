@@ -111,9 +111,9 @@ class StateRegistry:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         if any("initial_lr" in group for group in groups) and not _has_key(state, _PLACES):
             logger.warning(
-                "the learning rate follows a schedule, but the state that replicas share does not hold its "
-                "place: one that comes back would train with another rate, and be thrown out. Give the "
-                "schedule to ftkit.Optimizer, or put its state_dict() into yours"
+                "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
+                "A replica that rejoins would train with a different rate and diverge. Pass the scheduler to "
+                "ftkit.Optimizer, or add it to the manager's state"
             )
 
     def is_rebuild(self, state: object) -> bool:

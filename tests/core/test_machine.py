@@ -370,7 +370,7 @@ def test_a_suspended_member_yields_to_members_that_train_in_a_wiped_etcd() -> No
     talk.change("members", "n", record("n"))
     effects = talk.change("epoch", "", quorum(2, "n", version=Version(1, 5)))
     assert none_of(effects, ev.PutQuorum)
-    assert "begun anew" in only(effects, ev.AbortWork).why
+    assert "restarted the job" in only(effects, ev.AbortWork).why
     talk.hear(ev.Want(version=Version(7, 420), left=7, failed="its peers are gone"))
     assert talk.machine.ticket is not None
     assert talk.machine.ticket.version == BROKEN

@@ -124,14 +124,14 @@ def test_rule_4_a_new_incarnation_is_proof_of_death_unless_its_key_is_stale() ->
 def test_rule_4_outsiders_never_replace_live_members() -> None:
     current = quorum(7, {"a": V(6, 9)})
     decision = decide(view("ab", [ticket("b", 8)], current), POLICY, 1e6)
-    assert decision == Wait(reason="quorum 7 is held by a, who did not ask for a new one")
+    assert decision == Wait(reason="quorum 7 is held by a, which did not request a new quorum")
 
 
 def test_rule_4_a_member_that_has_not_healed_waits_for_the_holders_of_the_state() -> None:
     """I1: a short partition during a heal would otherwise discard all training."""
     current = quorum(8, {"a": V(7, 100), "b": FRESH})
     seen = view("b", [ticket("b", 9, BROKEN)], current, gone_since={"a": 50.0})
-    assert "no live member has a whole state" in reason(decide(seen, POLICY, 60.0))
+    assert "no live member has a complete state" in reason(decide(seen, POLICY, 60.0))
     seen = view("bc", [ticket("b", 9, BROKEN), ticket("c", 9)], current, gone_since={"a": 50.0})
     assert "only a had the state of quorum 8" in reason(decide(seen, POLICY, 60.0))
     assert names(decide(seen, POLICY, 80.0)) == "bc"
@@ -380,7 +380,7 @@ def test_a_suspended_member_lets_the_members_that_continued_lead() -> None:
     dead = {r: Departed(replica_id=r, incarnation="1", how="SIGKILL") for r in "ab"}
     current = quorum(8, {"a": V(7, 20), "b": V(7, 20)})
     alone = view("c", [left_behind], current, departed=dead, tickets_seen={"c": 0.0})
-    assert "stood still while others may have gone on" in reason(decide(alone, POLICY, 5.0))
+    assert "other members may have continued during the suspension of" in reason(decide(alone, POLICY, 5.0))
     assert names(decide(alone, POLICY, 31.0)) == "c"
     ended = msgspec.structs.replace(alone, finished=Finished(version=V(8, 30), by="a"))
     assert names(decide(ended, POLICY, 5.0)) == "c", "it only has the end of its script left to do"

@@ -276,7 +276,11 @@ def quorums_are_formed_for_nobody(patch: pytest.MonkeyPatch) -> None:
         view: quorum.View, running: Quorum, version: Version, policy: Policy, now: float, *, begun: float
     ) -> Any:
         answer = original(view, running, version, policy, now, begun=begun)
-        if isinstance(answer, quorum.Wait) and answer.reason == "nobody can join yet" and not answer.until:
+        if (
+            isinstance(answer, quorum.Wait)
+            and answer.reason == "no replica can join yet"
+            and not answer.until
+        ):
             seats = tuple(s._replace(version=version) for s in running.seats)
             return quorum.Propose(id=quorum.quorum_id(view) + 1, seats=seats, reason="", after=running.id)
         return answer
