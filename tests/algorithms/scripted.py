@@ -96,6 +96,9 @@ class ScriptedManager:
                 fn()
         return self.step
 
+    def planned_replicas(self) -> int:
+        return self.settings.planned_replicas
+
     def step_members(self) -> tuple[str, ...]:
         return self._begun_by
 

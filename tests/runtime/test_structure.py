@@ -235,7 +235,7 @@ def test_observers_of_quantization_aware_training_get_their_size(heal):
 
 @pytest.mark.parametrize("before", [None, *CHANGES.values()])
 def test_a_different_model_is_still_refused(before):
-    assert "body.0.bias [5] float32 here" in refusal(Trainer(0, lambda: Net(5), before), Trainer(0))
+    assert "body.0.weight [5, 4] float32 here" in refusal(Trainer(0, lambda: Net(5), before), Trainer(0))
 
 
 def test_a_lazy_module_matches_its_initialized_form():

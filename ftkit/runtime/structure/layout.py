@@ -18,7 +18,8 @@ def layout_of(name: str, model: nn.Module) -> list[str]:
     for path, module in model.named_modules():
         if "parametrizations" in path.split("."):
             continue
-        for key, parameter in sorted(underived_parameters(module).items()):  # pruning changes their order
+        # Pruning reorders the parameters. In reverse order a difference is reported for `weight`, not `bias`.
+        for key, parameter in sorted(underived_parameters(module).items(), reverse=True):
             spec = spec_of(parameter)
             shape = ANY_SHAPE if spec.shape is None else list(spec.shape)
             lines.append(f"{join(name, path, key)} {shape} {spec.dtype}")

@@ -60,7 +60,10 @@ class Restoration:
         for optimizer, spec, options in zip(
             self._optimizers, self._theirs.optimizers, self._options, strict=False
         ):
-            if blueprints.name_of(type(optimizer)) == spec.kind:
+            # Training adds groups, so more groups here mean another script, which the load should refuse.
+            if blueprints.name_of(type(optimizer)) == spec.kind and len(optimizer.param_groups) <= len(
+                spec.groups
+            ):
                 self._optimizer(optimizer, spec, options)
 
     def finish(self) -> None:
@@ -232,7 +235,6 @@ class Restoration:
             [self._optimized(number, before, index) for number in group]
             for index, group in enumerate(spec.groups)
         ]
-        del optimizer.param_groups[len(groups) :]
         for group, parameters in zip(optimizer.param_groups, groups, strict=False):
             if not _same(group["params"], parameters):
                 group["params"] = parameters
