@@ -432,9 +432,6 @@ class _Iteration(Iterator[Any]):
         return next(self._batches)
 
 
-DealtBatches = Batches
-
-
 def real_loader(batches: Batches) -> Any:
     """Return the loader behind the proxy."""
     return batches._loader
@@ -442,6 +439,4 @@ def real_loader(batches: Batches) -> Any:
 
 def deal(manager: Manager, loader: Any, follow: Follow, **options: Any) -> Batches:
     """Return this rank's batches of a loader; `Batches` describes the options."""
-    for name in ("epochs", "seed", "reads_ahead"):
-        options.pop(name, None)
     return Batches(manager, loader, follow, **options)
