@@ -69,11 +69,11 @@ class Loop:
         while self.number < STEPS:
             yield self.batch(self.begin())
 
-    def step(self, scaler=None):
+    def step(self, scaler=None, **options):
         for i, optimizer in enumerate(self.optimizers):
             if i == len(self.optimizers) - 1:
                 self.run.reached("between_optimizers", self.number)
-            scaler.step(optimizer) if scaler else optimizer.step()
+            scaler.step(optimizer) if scaler else optimizer.step(**options)
         if self.committed:
             self.run.reached("after_step", self.number)
         for scheduler in () if self.run.ftkit else self.schedulers:

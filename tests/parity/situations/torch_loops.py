@@ -55,19 +55,20 @@ def two_optimizers_share_a_scaler_and_a_clipped_norm(run):
     return loop.finish() | {"scale": scaler.get_scale()}
 
 
-@situation(kind="optimizers", refused="LBFGS")
-def lbfgs_with_a_closure(run):
-    """LBFGS changes the weights between several backward passes, so no single vote can cover its step."""
+@situation(kind="optimizers", oracle_size=1, moment="in_backward", tolerance=1e-7)
+def lbfgs_with_a_line_search(run):
+    """The ranks of DDP would search by different losses, so one process is the oracle."""
     model = mlp()
-    loop = Loop(run, model, torch.optim.LBFGS(model.parameters(), max_iter=2))
+    loop = Loop(run, model, torch.optim.LBFGS(model.parameters(), max_iter=2, line_search_fn="strong_wolfe"))
+    for x, y in loop:
 
-    def closure():
-        loop.optimizers[0].zero_grad()
-        loss = mse(loop.model(X), Y)
-        loss.backward()
-        return loss
+        def closure(x=x, y=y):
+            loop.optimizers[0].zero_grad()
+            loss = mse(loop.model(x), y)
+            loss.backward()
+            return loss
 
-    loop.optimizers[0].step(closure)
+        loop.step(closure=closure)
     return loop.finish()
 
 
@@ -277,3 +278,38 @@ def first_step_waits_for_the_expected_replicas(run):
     return Loop(
         run, model, optimizer, schedulers=[lr_scheduler.OneCycleLR(optimizer, 0.1, STEPS + 1)]
     ).train()
+
+
+@situation(kind="optimizers")
+def sharpness_aware_step_with_a_local_first_pass(run):
+    model = mlp()
+    loop = Loop(run, model)
+    for x, y in loop:
+        with loop.model.no_sync():
+            mse(loop.model(x), y).backward()
+        before = [p.detach().clone() for p in model.parameters()]
+        for parameter in model.parameters():
+            parameter.data.add_(parameter.grad, alpha=0.1)
+        model.zero_grad()
+        mse(loop.model(x), y).backward()
+        for parameter, old in zip(model.parameters(), before, strict=True):
+            parameter.data.copy_(old)
+        loop.step()
+    return loop.finish()
+
+
+@situation(kind="ports")
+def evaluation_between_steps_drives_a_plateau_schedule(run):
+    model = mlp(nn.BatchNorm1d(6))
+    optimizer = sgd(model.parameters())
+    plateau = lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1, threshold=0.5)
+    loop = Loop(run, model, optimizer, shared={"plateau": plateau})
+    for x, y in loop:
+        mse(loop.model(x), y).backward()
+        loop.step()
+        if loop.committed:
+            with torch.no_grad():
+                error = mse(loop.model.eval()(X[loop.rank :: 2]), Y[loop.rank :: 2])
+            loop.model.train()
+            plateau.step(loop.mean(error))
+    return loop.finish()

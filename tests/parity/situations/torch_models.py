@@ -230,3 +230,60 @@ def accumulation_under_no_sync(run):
         mse(loop.model(x[2:]), y[2:]).backward()
         loop.step()
     return loop.finish()
+
+
+@situation(kind="tensors")
+def weight_norm_and_orthogonal_parametrizations(run):
+    layers = parametrizations.weight_norm(nn.Linear(6, 6)), parametrizations.orthogonal(nn.Linear(6, 6))
+    return Loop(run, mlp(*layers)).train()
+
+
+@situation(kind="tensors")
+def buffer_that_is_none_until_the_first_forward_pass(run):
+    def cached(m, x):
+        if m.table is None:
+            m.table = torch.arange(x.shape[1]).cos()
+        return x * m.table
+
+    return Loop(run, mlp(Formula(cached, table=None))).train()
+
+
+@situation(kind="forward", moment="in_backward")
+def momentum_encoder_updated_in_forward(run):
+    def forward(m, x):
+        with torch.no_grad():
+            for teacher, student in zip(m.teacher.parameters(), m.student.parameters(), strict=True):
+                teacher.lerp_(student, 0.3)
+        return m.student(x) - 0.5 * m.teacher(x)
+
+    return Loop(run, Formula(forward, student=mlp(), teacher=mlp().requires_grad_(False))).train()
+
+
+class Annealed(nn.Module):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return x * 0.9**self.calls
+
+    def get_extra_state(self):
+        return self.calls
+
+    def set_extra_state(self, calls):
+        self.calls = calls
+
+
+@situation(kind="forward")
+def counter_in_the_extra_state_of_a_module(run):
+    return Loop(run, mlp(Annealed())).train()
+
+
+@situation(kind="options")
+def two_backward_passes_and_a_gradient_hook(run):
+    loop = Loop(run, mlp())
+    loop.module[0].weight.register_hook(lambda gradient: gradient.clamp(-0.02, 0.02))
+    for x, y in loop:
+        mse(loop.model(x), y).backward()
+        mse(loop.model(-x), loop.model(x)).backward()
+        loop.step()
+    return loop.finish()

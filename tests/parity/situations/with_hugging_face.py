@@ -304,3 +304,47 @@ def accelerate_dispatches_a_stream(run):
 def accelerate_with_batch_norm_and_ddp_options(run):
     handler = accelerate.DistributedDataParallelKwargs(broadcast_buffers=True, find_unused_parameters=True)
     return accelerate_fit(run, DataLoader(range(32), 4), net=mlp(nn.BatchNorm1d(6)), handlers=[handler])
+
+
+@situation(kind="loaders")
+def last_batch_is_filled_from_the_start(run):
+    return fit(run, Regression(), rows(27), num_train_epochs=2.5)
+
+
+@situation(kind="loaders", tolerance=1e-5)
+def batches_grouped_by_length(run):
+    return fit_language_model(run, llama(), train_sampling_strategy="group_by_length")
+
+
+@situation(kind="healing", tolerance=1e-5)
+def adalora_prunes_ranks_by_importance(run):
+    class Allocate(transformers.TrainerCallback):
+        def on_optimizer_step(self, args, state, control, model, **_):
+            model.base_model.update_and_allocate(state.global_step)
+
+    budget = {"init_r": 4, "target_r": 2, "tinit": 1, "tfinal": 1, "total_step": 8}
+    model = peft.get_peft_model(llama(), peft.AdaLoraConfig(target_modules=["q_proj", "v_proj"], **budget))
+    return fit_language_model(run, model, Allocate(), num_train_epochs=1)
+
+
+@situation(kind="loaders", tolerance=1e-5)
+def sft_with_wrapped_packing(run):
+    data = [{"text": sentence(i)} for i in range(64)]
+    return trl_fit(run, SFTTrainer, SFTConfig, data, packing=True, packing_strategy="wrapped", max_length=8)
+
+
+@situation(kind="healing", tolerance=1e-5)
+def dpo_with_lora_and_precomputed_reference(run):
+    more = {"peft_config": peft.LoraConfig(r=2)}
+    return trl_fit(run, DPOTrainer, DPOConfig, preferences(), more=more, precompute_ref_log_probs=True)
+
+
+@situation(kind="ports", tolerance=1e-5)
+def grpo_with_groups_that_span_replicas_and_accumulation(run):
+    return grpo(run, num_generations=16, gradient_accumulation_steps=2, scale_rewards="batch")
+
+
+@situation(kind="options")
+def accelerate_splits_batches_and_keeps_the_schedule_per_step(run):
+    config = accelerate.DataLoaderConfiguration(split_batches=True)
+    return accelerate_fit(run, DataLoader(range(36), 8), dataloader_config=config)

@@ -303,3 +303,55 @@ def fabric_with_clipping_and_a_schedule(run):
 @situation(kind="loaders")
 def fabric_tells_a_sampler_the_epoch(run):
     return fabric_fit(run, loader_of(run, sampler=EpochSampler(32)))
+
+
+@situation(kind="loaders")
+def dictionary_of_two_training_loaders(run):
+    class Paired(Module):
+        def training_step(self, batch):
+            return super().training_step(batch["long"]) + super().training_step(batch["short"])
+
+    return fit(run, Paired(), {"long": loader_of(run), "short": loader_of(run, range(64, 80))})
+
+
+@situation(kind="options", step=7)
+def accumulation_that_changes_by_epoch(run):
+    return fit(
+        run, Module(), callbacks=[callbacks.GradientAccumulationScheduler({0: 1, 1: 2, 2: 3})], max_epochs=5
+    )
+
+
+@situation(kind="healing")
+def exponential_weight_averaging_callback(run):
+    return fit(
+        run, Module(), callbacks=[callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.7))]
+    )
+
+
+@situation(kind="forward")
+def batch_norm_with_validation_inside_the_epoch(run):
+    module = Module(mlp(nn.BatchNorm1d(6)))
+    result = fit(run, module, None, loader_of(run, range(64, 80)), val_check_interval=2, max_steps=10)
+    return {name: result[name] for name in ("steps", "net.0.weight", "net.1.num_batches_tracked")}
+
+
+@situation(kind="optimizers", step=10, moment="between_optimizers")
+def generator_and_discriminator_take_turns(run):
+    class Adversarial(Module):
+        def training_step(self, rows):
+            for optimizer, sign in zip(self.optimizers(), (1, -1), strict=True):
+                with self.toggled_optimizer(optimizer):
+                    optimizer.zero_grad()
+                    self.manual_backward(
+                        sign * (self.critic(self.net(X[rows])) - self.critic(Y[rows])).mean()
+                    )
+                    optimizer.step()
+
+    module = Adversarial(optimizers=lambda m: [sgd(m.net.parameters()), sgd(m.critic.parameters())])
+    module.critic, module.automatic_optimization = mlp(), False
+    return fit(run, module, ddp={"find_unused_parameters": True})
+
+
+@situation(kind="loaders")
+def dataset_of_odd_length_with_persistent_workers(run):
+    return fit(run, Module(), loader_of(run, range(27), num_workers=1, persistent_workers=True))
