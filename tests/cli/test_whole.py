@@ -36,8 +36,9 @@ with Manager(None, load, save) as manager:
 """
 
 
-@pytest.mark.timeout(240)  # torch is imported three times
+@pytest.mark.timeout(240)
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 def test_a_job_is_launched_watched_hurt_and_drained(
     start: Start, tmp_path: Path, etcd_url: str, job: str
 ) -> None:

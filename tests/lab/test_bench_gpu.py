@@ -35,7 +35,7 @@ def test_whole_and_sharded_replicas_train_die_and_heal(
     words = ["--device", device, "--model", model, "--state-mib", "4", "--steps", "5"]
     code = main(["bench", "gpu", *words, "--json"])
     told = json.loads(capsys.readouterr().out)
-    assert code == 0, told
+    assert code == 0, [row.get("error") for row in told["rows"]]
     (row,) = told["rows"]
     assert row["model"] == name
     assert row["healed_mib"] >= 4 / ranks, "each rank has its part"

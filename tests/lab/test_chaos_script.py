@@ -28,7 +28,7 @@ def chaos(*words: object, timeout_s: float = LONG_S) -> subprocess.CompletedProc
     )
 
 
-@pytest.mark.timeout(180)  # torch is imported three times, on a machine that may be busy
+@pytest.mark.timeout(180)
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_a_job_that_is_broken_on_purpose_loses_nothing(tmp_path: Path) -> None:

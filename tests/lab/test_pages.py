@@ -119,6 +119,7 @@ def stand_in(folder: Path, name: str, body: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_task_of_the_slurm_array_is_requeued_after_a_notice_and_not_when_it_has_finished(
     etcd_url: str, job: str, tmp_path: Path
 ) -> None:

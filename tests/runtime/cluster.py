@@ -43,7 +43,7 @@ class Group:
         if wrap is None:
             self.process = warm.start([*args], environment, self.log, self.log.with_suffix(".err"), loaded)
             return
-        with self.log.open("wb") as out, self.log.with_suffix(".err").open("wb") as err:
+        with self.log.open("wb") as out, self.log.with_suffix(".err").open("wb") as err, warm.forking(loaded):
             command = wrap(replica_id, sys.executable, *args)
             self.process = subprocess.Popen(command, stdout=out, stderr=err, env=environment)
 

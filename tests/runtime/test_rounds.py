@@ -210,7 +210,9 @@ def merges(group: Group) -> dict[int, int]:
     return {r["step"]: r["inner"] for r in reversed(group.steps())}
 
 
-@pytest.mark.parametrize(("fragments", "delay"), [(1, 0), (2, "none")])
+@pytest.mark.parametrize(
+    ("fragments", "delay"), [pytest.param(1, 0, marks=pytest.mark.extended), (2, "none")]
+)
 @pytest.mark.slow
 def test_the_ranks_of_a_group_merge_in_one_inner_step(
     etcd_url: str, local: Make, fragments: int, delay: object

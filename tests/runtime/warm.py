@@ -117,6 +117,9 @@ def _can_fork(call: dict) -> bool:
 def _execute(process: subprocess.Popen, arguments: tuple, choose_server) -> None:
     """Replace the method of `Popen` that forks and calls `exec`, after the pipes have been created."""
     call = inspect.signature(_execute_cold).bind(process, *arguments).arguments
+    namespace = None
+    if isinstance(call["args"], list) and call["args"][:3] == ["ip", "netns", "exec"]:
+        namespace, *call["args"] = call["args"][3:]
     if not _can_fork(call):
         return _execute_cold(process, *arguments)
     request = {
@@ -125,6 +128,7 @@ def _execute(process: subprocess.Popen, arguments: tuple, choose_server) -> None
             name: str(value) for name, value in (os.environ if call["env"] is None else call["env"]).items()
         },
         "cwd": str(Path(call["cwd"] or ".").resolve(strict=True)),
+        "namespace": namespace,
         "new_session": call["start_new_session"],
         "die_with_parent": call["preexec_fn"] is not None,
     }
@@ -235,6 +239,9 @@ def _become(request: dict, streams: list[int], connection: socket.socket) -> lis
         )
     else:
         subprocess.Popen._execute_child = _execute_cold
+    if request["namespace"]:
+        with open(f"/run/netns/{request['namespace']}", "rb") as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
     if request["new_session"]:
         os.setsid()
     if request["die_with_parent"]:

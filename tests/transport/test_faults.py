@@ -168,7 +168,8 @@ def test_a_source_that_keeps_damaging_is_banned_by_name(
         return data[:1000] + bytes([data[1000] ^ 1]) + data[1001:] if len(data) > 60_000 else data
 
     proxy = make_proxy(source.address, always)
-    with pytest.raises(ChecksumError, match=f"{proxy.address}: it sent 2 chunks with a wrong checksum"):
+    # The second bad chunk bans the source. Chunks that are in flight on other streams are still counted.
+    with pytest.raises(ChecksumError, match=f"{proxy.address}: it sent [2-9] chunks with a wrong checksum"):
         make_transport().fetch([proxy.address], "v", zeros(state), deadline_s=20)
 
 
