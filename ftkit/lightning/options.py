@@ -71,7 +71,7 @@ class Options:
         if self._backend == "nccl" and device.type != "cuda":
             raise ConfigError(f'process_group_backend="nccl" needs a GPU, but the device is {device}')
         if self._backend == "gloo":
-            engine_of(manager)._chooses_group = False  # keep the default gloo group on a GPU too
+            engine_of(manager).keep_group()
 
     def register_hook(self, replica: Replica) -> None:
         """Register `ddp_comm_hook`, if one was given."""

@@ -167,6 +167,10 @@ class Engine:
             min_rate=self.settings.heal_rate_floor * 1e6,
         )
 
+    def keep_group(self) -> None:
+        """Keep the default gloo process group, even if the gradients are on a GPU."""
+        self._chooses_group = False
+
     def _choose_group(self) -> None:
         """Use NCCL for gradients on a GPU, unless the script has passed a process group."""
         gpu = self.state.gpu() if self._chooses_group and self.peers is None else None

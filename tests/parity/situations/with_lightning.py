@@ -1,5 +1,7 @@
 """Lightning's Trainer and Fabric, compared with their own DDP strategies."""
 
+from pathlib import Path
+
 import lightning as L
 import torch
 import torchmetrics
@@ -355,3 +357,118 @@ def generator_and_discriminator_take_turns(run):
 @situation(kind="loaders")
 def dataset_of_odd_length_with_persistent_workers(run):
     return fit(run, Module(), loader_of(run, range(27), num_workers=1, persistent_workers=True))
+
+
+@situation(kind="healing", step=9)
+def lottery_ticket_pruning_with_different_seeds(run):
+    torch.manual_seed(run.index if run.ftkit else 0)
+    return fit(run, Module(), callbacks=[callbacks.ModelPruning("l1_unstructured", amount=0.2)])
+
+
+@situation(kind="healing", oracle_size=1, step=9)
+def backbone_rate_grows_after_the_rejoin(run):
+    module = Module(optimizers=lambda m: sgd(p for p in m.parameters() if p.requires_grad))
+    module.backbone = module.net[0]
+    return fit(run, module, unshuffled(run), callbacks=[callbacks.BackboneFinetuning(1)], max_epochs=4)
+
+
+@situation(kind="healing", step=12, victim=1, moment="before_forward")
+def rejoin_in_the_batchnorm_epoch_of_weight_averaging(run):
+    averaging = callbacks.StochasticWeightAveraging(0.02, swa_epoch_start=2, annealing_epochs=2, device=None)
+    module = Module(mlp(nn.BatchNorm1d(6)))
+    return fit(run, module, callbacks=[averaging]) | {"momentum": module.net[1].momentum}
+
+
+@situation(kind="healing")
+def hooks_change_weights_groups_and_plain_attributes(run):
+    class Changing(Module):
+        weight = 1.0
+
+        def on_train_epoch_start(self):
+            self.net[0].weight.data.mul_(0.9)
+            if self.current_epoch == 1:
+                self.trainer.optimizers[0].add_param_group({"params": [*self.net[0].parameters()]})
+
+        def on_train_epoch_end(self):
+            self.weight *= 0.5
+            self.net[1].negative_slope += 0.2
+            self.trainer.train_dataloader.dataset.offset += 32
+
+        def training_step(self, rows):
+            return self.weight * super().training_step(rows)
+
+    module = Changing(mlp(nn.LeakyReLU()), lambda m: sgd(m.net[3].parameters()))
+    module.on_train_batch_start = lambda *_: module.zero_grad()
+    return fit(run, module, loader_of(run, Curriculum()))
+
+
+@situation(kind="healing", step=6)
+def moving_average_with_scheduled_accumulation(run):
+    scheduled = callbacks.GradientAccumulationScheduler({1: 2, 3: 3})
+    return fit(run, Module(), callbacks=[scheduled, callbacks.EMAWeightAveraging(decay=0.8)], max_epochs=4)
+
+
+@situation(kind="healing")
+def damaged_checkpoint_does_not_keep_a_replica_out(run):
+    damaged = Path(f"damaged{run.index}.ckpt")
+    resume = damaged if damaged.exists() else None
+    damaged.write_bytes(b"PK half a file")
+    return fit(run, Module(), resume=resume)
+
+
+@situation(kind="loaders", step=13)
+def loader_reloaded_in_every_other_epoch(run):
+    class Moving(Module):
+        def train_dataloader(self):
+            return loader_of(run, range(8 * self.current_epoch, 8 * self.current_epoch + 32))
+
+    return fit(run, Moving(), False, reload_dataloaders_every_n_epochs=2, max_epochs=5)
+
+
+@situation(kind="loaders", step=8)
+def shorter_of_two_loaders_is_cycled(run):
+    class Paired(Module):
+        def training_step(self, batch):
+            return super().training_step(batch["long"]) + super().training_step(batch["short"])
+
+    return fit(run, Paired(), {"short": loader_of(run, range(64, 80)), "long": loader_of(run, range(40))})
+
+
+@situation(kind="optimizers", step=3, moment="in_backward")
+def manual_optimizers_alternate_by_batch_index(run):
+    class Alternating(Module):
+        def training_step(self, rows, index):
+            optimizer = self.optimizers()[index % 2]
+            with optimizer.toggle_model():
+                optimizer.zero_grad()
+                self.manual_backward(super().training_step(rows))
+                optimizer.step()
+
+    module = Alternating(optimizers=lambda m: [sgd(m.net[2].parameters()), sgd(m.net[0].parameters())])
+    module.automatic_optimization = False
+    return fit(run, module, ddp={"find_unused_parameters": True})
+
+
+@situation(kind="ports")
+def collectives_at_the_end_of_an_epoch(run):
+    class Talking(Module):
+        def on_train_epoch_end(self):
+            strategy, rank = self.trainer.strategy, self.global_rank
+            strategy.barrier()
+            told = strategy.broadcast({"rank": rank, "rows": X[rank : rank + 2]}, src=1)
+            self.found = told | {"gathered": self.all_gather(X[rank]), "size": self.trainer.world_size}
+
+    module = Talking()
+    return fit(run, module) | module.found
+
+
+@situation(kind="healing", oracle_size=1)
+def hook_replaces_a_layer_at_the_start_of_an_epoch(run):
+    class Regrowing(Module):
+        def on_train_epoch_start(self):
+            if self.current_epoch == 1:
+                torch.manual_seed(4)
+                self.net[2] = nn.Linear(6, 4)
+                self.trainer.optimizers[0].add_param_group({"params": [*self.net[2].parameters()]})
+
+    return fit(run, Regrowing(optimizers=lambda m: sgd(m.net[0].parameters())), unshuffled(run))
