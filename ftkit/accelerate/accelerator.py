@@ -6,7 +6,6 @@ The script keeps its loop. Everything that it prepares or registers for checkpoi
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -23,8 +22,6 @@ from ftkit.accelerate.saving import Checkpoints
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.state import can_be_sent
-
-logger = logging.getLogger(__name__)
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate has no types that mypy could follow
@@ -129,11 +126,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
             elif can_be_sent(found.state_dict()):
                 self._heal(found)
             else:
-                logger.warning(
-                    "a replica that joins will not receive the state of %s, because its state_dict() holds "
-                    "something other than tensors, numbers, strings, lists and dicts",
-                    type(found).__name__,
-                )
+                options.warn_of_unsendable(type(found).__name__)
 
     def _heal(self, companion: Any) -> None:
         if not any(companion is known for known in self._companions):

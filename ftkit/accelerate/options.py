@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
@@ -10,6 +11,8 @@ import torch
 from accelerate.utils import DistributedDataParallelKwargs, DistributedType, InitProcessGroupKwargs
 
 from ftkit.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 WHOLE_MODEL = (
     "each replica is one process that holds the whole model. To shard a model, use ftkit.fully_shard in "
@@ -34,6 +37,15 @@ _DEFAULT_TIMEOUTS_S = (600, 1800)
 def refuse(option: str, reason: str) -> ConfigError:
     """Return the error for an option that ftkit does not support."""
     return ConfigError(f"{option} is not supported with ftkit: {reason}")
+
+
+def warn_of_unsendable(name: str) -> None:
+    """Warn that the state of an object cannot be healed."""
+    logger.warning(
+        "a replica that joins does not receive the state of %s, because its state_dict() holds something "
+        "other than tensors, numbers, strings, lists and dicts",
+        name,
+    )
 
 
 def check_arguments(arguments: Mapping[str, Any]) -> None:

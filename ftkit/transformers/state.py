@@ -17,9 +17,11 @@ from accelerate.utils import send_to_device
 from torch import nn
 from transformers.trainer_callback import ExportableState
 
+from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
+from ftkit.runtime.state import can_be_sent
 
 _LOCAL_FIELDS = (
     "is_local_process_zero",
@@ -74,7 +76,7 @@ class TrainerParts:
             "scaler": {} if scaler is None else scaler.state_dict(),
             "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
             "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
-            "objects": {name: found.state_dict() for name, found in self._objects().items()},
+            "objects": self._object_states(),
             "tensors": {
                 name: {"value": value, "on_host": all(t.is_cpu for t in _leaves(value))}
                 for name, value in self._attributes()
@@ -165,7 +167,8 @@ class TrainerParts:
     def _attributes(self) -> Iterator[tuple[str, Any]]:
         for prefix, owner in self._owners().items():
             for name, value in vars(owner).items():
-                if owner is not self._trainer or name not in _LOCAL_ATTRIBUTES:
+                is_local = owner is self._trainer and name in _LOCAL_ATTRIBUTES
+                if not is_local and not name.endswith("_dataset"):
                     yield f"{prefix}.{name}", value
 
     def _assign(self, path: str, value: Any) -> None:
@@ -190,7 +193,7 @@ class TrainerParts:
         named = [*self._owners().items()]
         for name, value in self._attributes():
             named.append((name, value))
-            if isinstance(value, list | tuple | dict) and not name.endswith("_dataset"):
+            if isinstance(value, list | tuple | dict):
                 items = value.items() if isinstance(value, dict) else enumerate(value)
                 named += [(f"{name}[{key}]", item) for key, item in items if isinstance(item, nn.Module)]
         found = {}
@@ -199,6 +202,13 @@ class TrainerParts:
                 seen.add(id(value))
                 found[name] = value
         return found
+
+    def _object_states(self) -> dict[str, Any]:
+        states = {name: found.state_dict() for name, found in self._objects().items()}
+        for name in [name for name, state in states.items() if not can_be_sent(state)]:
+            del states[name]
+            warn_of_unsendable(name)
+        return states
 
     def _scores(self) -> dict[str, Any]:
         """Return AdaLoRA's scores and rank pattern. It replaces their tensors, so shallow copies suffice."""
@@ -230,5 +240,7 @@ def _holds_only_tensors(value: Any) -> bool:
     """Return whether a value is a tensor, or a list or dict of tensors other than the model's parameters."""
     if isinstance(value, torch.Tensor):
         return True
+    if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
+        return False  # keys such as parameters, or their ids, mean nothing in another process
     leaves = _leaves(value)
     return bool(leaves) and all(type(leaf) is torch.Tensor for leaf in leaves)

@@ -67,3 +67,40 @@ def test_who_stood_still_goes_on_in_a_later_epoch_and_then_writes(
     assert (other["step"], other["writes"]) == (30, True)
     assert list(other["evaluated"]) == ["10", "20", "30"], "all together"
     assert (tmp_path / "job" / "final" / "model.safetensors").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_grpo_continues_with_one_replica_and_heals_one_whose_checkpoint_is_unreadable(
+    cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
+) -> None:
+    """The second replica dies between two steps that train on the same completions."""
+    job = cluster(etcd_url, min_replicas=1, expected_replicas=2)
+    job.trainer, job.loaded = (
+        SCRIPT.with_name("grpo_script.py"),
+        ("tests.parity.situations.with_hugging_face",),
+    )
+    first = job.start("trainer-0", "--folder", tmp_path / "job")
+    lost = job.start("trainer-1", "--folder", tmp_path / "job", "--die-at", 3)
+    job.wait(
+        lambda: {"step": 6, "replicas": 1} in first.rows(), "steps with one replica", [first], PATIENCE_S
+    )
+    (tmp_path / "job" / "checkpoint-2").mkdir()
+    (tmp_path / "job" / "checkpoint-2" / "trainer_state.json").write_text("{", encoding="utf-8")
+    second = job.start("trainer-1", "--folder", tmp_path / "job")
+    mine, other = job.wait_end([first, second], PATIENCE_S)
+
+    assert mine == other
+    assert "skipping the checkpoint" in second.stderr()
+    generations = [[row for row in group.rows() if "generated" in row] for group in (first, lost, second)]
+    assert [row["prompts"] for row in generations[1]] == [[1], [3]]
+    # The survivor generates again for its own prompt, and then continues with the prompt of the lost one.
+    assert [(row["generated"], row["prompts"]) for row in generations[0][:4]] == [
+        (0, [0]),
+        (2, [2]),
+        (3, [2]),
+        (4, [3]),
+    ]
+    prompts = {number for rows in generations for row in rows for number in row["prompts"]}
+    assert prompts == set(range(len(prompts)))
+    assert generations[2]
