@@ -174,7 +174,7 @@ def test_replicas_that_gather_different_shapes_or_dtypes_get_an_error(replicas: 
             ftkit.all_gather(manager, torch.ones(2, 3 + i))
         return str(caught.value)
 
-    assert "in rows of shape (4,)" in replicas(2, run)[1]
+    assert "rows of shape (4,)" in replicas(2, run)[1]
 
 
 @pytest.mark.parametrize("before", ["forward", "second gather", "backward"])
