@@ -1,4 +1,4 @@
-"""Reduce the small tensors that a framework wants to have alike on all replicas: logs, metrics, decisions."""
+"""Exchange the small values on which a framework's replicas must agree: logs, metrics and decisions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _FIRST_ROUND_BYTES = 64
 
 
 def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tensor:
-    """Reduce a tensor over all processes: to its mean, unless the operation is a sum, "max" or "min"."""
+    """Reduce a tensor over all processes. The operation is a sum, "max" or "min"; any other is the mean."""
     kind = str(operation).rpartition(".")[2].lower()
     own = tensor.detach().double().flatten().tolist()
     if kind in ("max", "min"):
@@ -29,13 +29,13 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
     dtype = tensor.dtype if tensor.is_floating_point() or kind in ("sum", "max", "min") else torch.float32
     reduced = torch.tensor(found, dtype=torch.double).reshape(tensor.shape)
     ranks = manager.settings.group_world_size
-    if ranks > 1:  # each has heard those of its own place in the other groups
+    if ranks > 1:  # so far, each rank has only reduced with the same rank of the other groups
         operations = {"max": dist.ReduceOp.MAX, "min": dist.ReduceOp.MIN}
         reduced = reduced.to(tensor.device)
         dist.all_reduce(reduced, operations.get(kind, dist.ReduceOp.SUM))
         reduced = reduced if kind in operations else reduced / ranks
     if not dtype.is_floating_point:
-        reduced = reduced.round()  # 61 / 7 * 7 is less than 61
+        reduced = reduced.round()  # in floating point, 61 / 7 * 7 is less than 61
     return reduced.to(tensor.device, dtype)
 
 
@@ -84,7 +84,10 @@ def _share_bytes(manager: Manager, payload: bytes, size: int) -> list[tuple[int,
 
 
 def tell(manager: Manager, value: Any, source: int) -> Any:
-    """Return the number, or the decision, of one process; None if it has none. All processes call it."""
+    """Broadcast a number or a bool from the process `source`; return None if it has another value.
+
+    All processes must call this.
+    """
     kinds = (bool, int, float)
     kind = kinds.index(type(value)) if type(value) in kinds else -1
     place = place_of(manager)[0]
@@ -95,9 +98,10 @@ def tell(manager: Manager, value: Any, source: int) -> Any:
 
 
 def average_statistics(manager: Manager, module: torch.nn.Module) -> None:
-    """Let all replicas hold the same averages of BatchNorm: each has kept those of its own samples.
+    """Average the running statistics of BatchNorm over the replicas.
 
-    For a framework that is about to evaluate: by its result all replicas are to decide alike.
+    Until then, each replica's statistics reflect only its own batches. A framework calls this before an
+    evaluation, so that all replicas get the same result and make the same decisions.
     """
     kept = [b for name, b in module.named_buffers() if name.endswith(("running_mean", "running_var"))]
     if not kept:
@@ -109,7 +113,7 @@ def average_statistics(manager: Manager, module: torch.nn.Module) -> None:
 
 
 def _share(manager: Manager, own: list[float]) -> list[list[float]]:
-    """Return the numbers of each replica that has answered, in the order of their places."""
+    """Return the numbers of each replica that has answered, in the order of their ranks."""
     rank, number = place_of(manager)
     marked = [*own, 1.0]
     columns = {

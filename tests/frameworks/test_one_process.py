@@ -1,4 +1,4 @@
-"""What frameworks train on in one process: each sample once, also when they accumulate gradients."""
+"""In one process, the frameworks train on each sample once per epoch, also with gradient accumulation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SAMPLES = [{"number": torch.tensor([float(i)])} for i in range(32)]
 
 
 class Model(nn.Module):
-    """Notes what it is trained on."""
+    """A model that records the samples on which it is trained."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,7 +30,9 @@ class Model(nn.Module):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [2, 4])
-def test_transformers(accumulate: int, tmp_path: Path) -> None:
+def test_transformers_trains_on_each_sample_once_and_resumes_in_an_epoch(
+    accumulate: int, tmp_path: Path
+) -> None:
     from transformers import Trainer, TrainingArguments  # takes seconds
 
     from ftkit.transformers import FtkitCallback
@@ -56,16 +58,16 @@ def test_transformers(accumulate: int, tmp_path: Path) -> None:
         trainer.save_model(str(final))
         assert (final / "model.safetensors").exists()
 
-    train(model, True)  # there is none yet
+    train(model, True)  # there is no checkpoint yet
     assert sorted(model.seen) == sorted(2 * list(range(32)))
     resumed = Model()
     train(resumed, tmp_path / "checkpoint-3")  # in the middle of an epoch
     assert resumed.seen == model.seen[3 * 2 * accumulate :]
-    train(Model(), tmp_path / f"checkpoint-{num_steps}")  # nothing is left to do but to save
+    train(Model(), tmp_path / f"checkpoint-{num_steps}")  # no step is left, but the model is saved
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("default")  # Lightning's own
+@pytest.mark.filterwarnings("default")  # Lightning emits warnings
 @pytest.mark.parametrize(("limit", "num_seen"), [(1.0, 64), (0.75, 48), (12, 48)])
 def test_lightning(limit: float, num_seen: int) -> None:
     """Each epoch trains on distinct samples, and `limit_train_batches` shortens all epochs equally."""
@@ -76,8 +78,8 @@ def test_lightning(limit: float, num_seen: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("default")  # Lightning's own
-def test_lightning_is_told_what_does_not_work(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.filterwarnings("default")  # Lightning emits warnings
+def test_lightning_refuses_unsupported_options(caplog: pytest.LogCaptureFixture) -> None:
     from lightning.pytorch.callbacks import LearningRateFinder
 
     with pytest.raises(ConfigError, match="max_time"):
@@ -90,9 +92,9 @@ def test_lightning_is_told_what_does_not_work(caplog: pytest.LogCaptureFixture) 
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("default")  # Lightning's own
+@pytest.mark.filterwarnings("default")  # Lightning emits warnings
 def test_lightning_keeps_the_log_of_a_replica_that_was_lost(tmp_path: Path) -> None:
-    """Who writes from now on has chosen the same folder at its start, and Lightning would empty that."""
+    """The new writer chose the same log folder when it started, and Lightning would empty that folder."""
     import lightning
     from lightning.pytorch.loggers import CSVLogger
 
@@ -146,9 +148,9 @@ def fit(name: str = "trainer-0", **arguments: Any) -> tuple[Model, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("default")  # TRL's own
-def test_trl(tmp_path: Path) -> None:
-    """Its SFTTrainer is a Trainer, and takes the callback as that does."""
+@pytest.mark.filterwarnings("default")  # TRL emits warnings
+def test_trl_counts_the_steps_and_epochs_of_sft(tmp_path: Path) -> None:
+    """SFTTrainer is a subclass of Trainer, and takes the callback in the same way."""
     datasets = pytest.importorskip("datasets", reason="comes with trl")
     trl = pytest.importorskip("trl", reason="a framework of its own")
     from tokenizers import Tokenizer, models, pre_tokenizers
@@ -184,8 +186,8 @@ def test_trl(tmp_path: Path) -> None:
     ]
 
 
-def test_more_replicas_than_an_epoch_counts_are_told(caplog: pytest.LogCaptureFixture) -> None:
-    """Else three epochs are six passes over the data, and nobody knows."""
+def test_more_replicas_than_expected_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """Without the warning, three epochs would silently make six passes over the data."""
     from ftkit.transformers.run import warn_of_passes
 
     assert not warn_of_passes(3.0, 2, 2)
@@ -195,7 +197,7 @@ def test_more_replicas_than_an_epoch_counts_are_told(caplog: pytest.LogCaptureFi
 
 
 def test_accelerate_numbers_its_checkpoints_on_one_replica(tmp_path: Path) -> None:
-    """Also when the script is started again."""
+    """The numbers continue when the script is restarted."""
     from accelerate.utils import ProjectConfiguration
 
     from ftkit.accelerate import Accelerator
@@ -210,8 +212,8 @@ def test_accelerate_numbers_its_checkpoints_on_one_replica(tmp_path: Path) -> No
     second.end_training()
 
 
-def test_scores_travel_as_numbers() -> None:
-    """A replica that comes back may know of other checkpoints than the others."""
+def test_checkpoint_scores_are_sent_as_numbers() -> None:
+    """A replica that rejoins may know other checkpoints than its peers do."""
     from ftkit.lightning.progress import pack_scores, unpack_scores
 
     state = {"best": {"epoch=1.ckpt": torch.tensor(0.1)}, "wait": 2, "all": [torch.tensor(3), torch.ones(2)]}

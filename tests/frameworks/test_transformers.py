@@ -1,4 +1,4 @@
-"""A script with Hugging Face's Trainer means the same on replicas that are lost and come back."""
+"""A script with Hugging Face's Trainer gives the same result when replicas fail and rejoin."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ PATIENCE_S = 180.0
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_replicas_that_die_end_as_one_process_that_does_not(
+def test_replicas_that_die_and_rejoin_match_a_single_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
-    """One dies in a step, then the one that writes before its checkpoint; nobody can go on alone."""
+    """One replica dies in a step, and later the writer dies before a save. A step needs both replicas."""
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT
     first = job.start("trainer-0", "--folder", tmp_path / "job", "--die-evaluating-at", 10)
     second = job.start("trainer-1", "--folder", tmp_path / "job", "--die-at", 3)
     alone = job.start("alone", "--folder", tmp_path / "alone", "--plain")
-    job.wait(lambda: not second.alive, "the second one to die", [first], PATIENCE_S)
+    job.wait(lambda: not second.alive, "the second replica to die", [first], PATIENCE_S)
     second = job.start("trainer-1", "--folder", tmp_path / "job")
-    job.wait(lambda: not first.alive, "the first one to die", [second], PATIENCE_S)
-    third = job.start("trainer-2", "--folder", tmp_path / "job")  # so that the second one writes from now on
+    job.wait(lambda: not first.alive, "the first replica to die", [second], PATIENCE_S)
+    third = job.start("trainer-2", "--folder", tmp_path / "job")  # this name makes trainer-1 the writer
     mine, other, plain = job.wait_end([second, third, alone], PATIENCE_S)
 
     assert mine["weights"] == other["weights"]
@@ -50,22 +50,22 @@ def test_replicas_that_die_end_as_one_process_that_does_not(
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_who_stood_still_goes_on_in_a_later_epoch_and_then_writes(
+def test_a_suspended_replica_continues_in_a_later_epoch_and_becomes_the_writer(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
-    """The last step of an epoch has fewer batches. The one that writes is lost in the last evaluation."""
+    """The last step of an epoch has fewer batches than the others. The writer dies in the last evaluation."""
     job = cluster(etcd_url, min_replicas=1, freeze_grace=0.5)
     job.trainer = SCRIPT
     words = ("--folder", tmp_path / "job", "--samples", 76, "--save-strategy", "no")
     first = job.start("trainer-0", *words, "--die-evaluating-at", 30)
     second = job.start("trainer-1", *words, "--freeze-at", 8)
     goes_on = {"step": 12, "epoch": 1.2}
-    job.wait(lambda: goes_on in first.rows(), "the first one to go on", [first, second], PATIENCE_S)
+    job.wait(lambda: goes_on in first.rows(), "the first replica to continue", [first, second], PATIENCE_S)
     second.signal(signal.SIGCONT)
-    job.wait(lambda: not first.alive, "the first one to die", [second], PATIENCE_S)
+    job.wait(lambda: not first.alive, "the first replica to die", [second], PATIENCE_S)
     (other,) = job.wait_end([second], PATIENCE_S)
     assert (other["step"], other["writes"]) == (30, True)
-    assert list(other["evaluated"]) == ["10", "20", "30"], "all together"
+    assert list(other["evaluated"]) == ["10", "20", "30"], "the replicas evaluate at the same steps"
     assert (tmp_path / "job" / "final" / "model.safetensors").exists()
 
 

@@ -1,6 +1,6 @@
-"""A script with Hugging Face's Trainer as users write them; run by test_transformers, which loses replicas.
+"""An ordinary script with Hugging Face's Trainer; test_transformers runs it and kills replicas.
 
-With `--plain` it is what it was before: one process, which trains on what all replicas have together.
+With `--plain` it runs without ftkit, in one process that trains on the batches of all replicas together.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def say(**row: object) -> None:
 
 class Die(TrainerCallback):
     seen: tuple[float, ...] = ()
-    """What the model's averages were when it was last evaluated."""
+    """The running mean of the model's BatchNorm layer at the last evaluation."""
 
     def __init__(self, at: int, evaluating_at: int, freeze_at: int, ftkit: FtkitCallback) -> None:
         self.at, self.evaluating_at, self.freeze_at, self.ftkit = at, evaluating_at, freeze_at, ftkit
@@ -54,7 +54,7 @@ class Die(TrainerCallback):
             os.kill(os.getpid(), signal.SIGSTOP)
         manager = self.ftkit.manager
         if manager is not None and manager.num_participants() == 1:
-            time.sleep(0.2)  # the other one is to be there before the end
+            time.sleep(0.2)  # leaves the other replica time to rejoin before the last step
 
 
 def main() -> None:
@@ -72,14 +72,14 @@ def main() -> None:
     set_seed(1)
     small = {"n_positions": 8, "n_embd": 16, "n_layer": 1, "n_head": 2, "vocab_size": 20}
     model = GPT2LMHeadModel(GPT2Config(**small, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
-    model.seen = torch.nn.BatchNorm1d(8, affine=False)  # keeps averages, which nothing depends on
+    model.seen = torch.nn.BatchNorm1d(8, affine=False)  # its statistics do not affect the loss
 
     def see(_: object, __: object, batch: dict[str, torch.Tensor]) -> None:
         model.seen(batch["input_ids"].float())
 
     model.register_forward_pre_hook(see, with_kwargs=True)
     tokens = [torch.arange(i, i + 8) % 20 for i in range(args.samples)]
-    # Of some samples few tokens are trained, as with prompts: a replica may have fewer of them than another.
+    # Some tokens are masked, as prompts are, so the replicas train on different numbers of tokens.
     data = [{"input_ids": t, "labels": t.where(torch.arange(8) >= i % 7, -100)} for i, t in enumerate(tokens)]
     ftkit = FtkitCallback()
     die = Die(args.die_at, args.die_evaluating_at, args.freeze_at, ftkit)
@@ -103,7 +103,7 @@ def main() -> None:
         eval_dataset=data[:16],
         callbacks=[die] if args.plain else [ftkit, die],
     )
-    sys.stdout = sys.stderr  # the progress bar writes to both; stdout is for the test
+    sys.stdout = sys.stderr  # the test parses stdout, so the progress bar must not write to it
     result = trainer.train(resume_from_checkpoint=any(args.folder.glob("checkpoint-*")))
     trainer.save_model(str(args.folder / "final"))
     say(
