@@ -16,7 +16,8 @@ from packaging.version import Version
 
 from ftkit.accelerate.processes import Processes
 from ftkit.frameworks.batches import deal
-from ftkit.frameworks.proxy import LoaderProxy
+from ftkit.frameworks.proxy import LoaderProxy, inner_loader
+from ftkit.frameworks.sharding import sharder_of
 from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
 
@@ -34,7 +35,9 @@ class EpochLoader(LoaderProxy):
         if generates(trainer):
             self.batches = PromptBatches(manager, trainer, loader, processes)
         else:
-            config = trainer.accelerator.dataloader_config
+            # A subclass may return a loader that Accelerate has not prepared and that shards itself.
+            is_sharded = inner_loader(loader) is loader and sharder_of(loader) is not None
+            config = None if is_sharded else trainer.accelerator.dataloader_config
             self.batches = deal(manager, loader, self._follow, name="data", splits=config)
         try:
             self._num_batches: int | None = len(self.batches)  # the same on all replicas
