@@ -1,5 +1,7 @@
 """Trainer, Accelerate, PEFT and TRL, compared with their own use of DDP."""
 
+import os
+
 import accelerate
 import datasets
 import peft
@@ -7,7 +9,7 @@ import tokenizers
 import torch
 import transformers
 from torch import nn
-from torch.utils.data import DataLoader, RandomSampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
@@ -348,3 +350,20 @@ def grpo_with_groups_that_span_replicas_and_accumulation(run):
 def accelerate_splits_batches_and_keeps_the_schedule_per_step(run):
     config = accelerate.DataLoaderConfiguration(split_batches=True)
     return accelerate_fit(run, DataLoader(range(36), 8), dataloader_config=config)
+
+
+@situation(kind="loaders", step=2)
+def unprepared_loader_with_a_distributed_sampler(run):
+    class Sharded(Trainer):
+        def get_train_dataloader(self):
+            rank = int(os.environ.get("FTKIT_REPLICA_INDEX", os.environ.get("RANK", "0")))
+            sampler = DistributedSampler(self.train_dataset, 2, rank, shuffle=False)
+            return DataLoader(self.train_dataset, 4, sampler=sampler, collate_fn=self.data_collator)
+
+    return train(Sharded(Regression(), arguments(run), train_dataset=rows(), callbacks=callbacks(run)))
+
+
+@situation(kind="loaders", step=6)
+def stream_without_dispatch(run):
+    stream = datasets.Dataset.from_list(rows()).to_iterable_dataset(4)
+    return fit(run, Regression(), stream, max_steps=12, accelerator_config={"dispatch_batches": False})
