@@ -63,7 +63,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Spare the garbage collector what is imported by now: to look at all that stops all threads for long."""
+    # With several threads, each operation of torch waits for a core that another worker may hold.
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)
+    # A garbage collection of everything that is imported by now would pause all threads for a long time.
     gc.freeze()
 
 

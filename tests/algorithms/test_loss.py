@@ -57,7 +57,7 @@ def train(members: int, batch: int, outer: type[Nesterov]) -> float:
         return float(models[0](held_out))
 
 
-@pytest.mark.timeout(400)  # a minute of computing, on a machine that may be busy
+@pytest.mark.timeout(400)
 @pytest.mark.slow
 def test_local_training_learns_as_well_as_data_parallel() -> None:
     """Averaged gradients of several members are those of one with all their samples."""

@@ -11,6 +11,8 @@ from tests.runtime.conftest import cluster as plain_cluster
 
 __all__ = ["cluster", "plain_cluster"]
 
+FRAMEWORKS = ("torchmetrics", "transformers.trainer")
+
 
 @pytest.fixture
 def cluster(plain_cluster: Callable[..., Cluster]) -> Callable[..., Cluster]:
@@ -21,7 +23,7 @@ def cluster(plain_cluster: Callable[..., Cluster]) -> Callable[..., Cluster]:
 
     def make(etcd: str, **settings: object) -> Cluster:
         made = plain_cluster(etcd, **settings)
-        made.loaded = ("torchmetrics", "transformers.trainer")
+        made.loaded = FRAMEWORKS
         return made
 
     return make

@@ -68,7 +68,7 @@ def test_a_restarted_replica_starts_in_the_epoch_of_its_peers(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("number", ["SIGSTOP", pytest.param("SIGKILL", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("number", [pytest.param("SIGSTOP", marks=pytest.mark.extended), "SIGKILL"])
 def test_a_peer_takes_over_when_the_writer_fails_during_validation(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, number: str
 ) -> None:
