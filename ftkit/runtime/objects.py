@@ -33,9 +33,7 @@ def check_objects(objects: object) -> dict[str, Stateful]:
             raise ConfigError(f"the names in state must be non-empty strings; got {name!r}")
         if isinstance(item, type):
             raise ConfigError(f"state[{name!r}] is the class {item.__name__}; pass an instance of it")
-        missing = [
-            f"{m}()" for m in ("state_dict", "load_state_dict") if not callable(getattr(item, m, None))
-        ]
+        missing = [f"{m}()" for m in _METHODS if not callable(getattr(item, m, None))]
         if missing:
             raise ConfigError(
                 f"state[{name!r}] is of type {type(item).__name__}, which has no {' and no '.join(missing)}. "
