@@ -69,7 +69,7 @@ def test_transformers_trains_on_each_sample_once_and_resumes_in_an_epoch(
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")  # Lightning emits warnings
 @pytest.mark.parametrize(("limit", "num_seen"), [(1.0, 64), (0.75, 48), (12, 48)])
-def test_lightning(limit: float, num_seen: int) -> None:
+def test_lightning_limits_each_epoch(limit: float, num_seen: int) -> None:
     """Each epoch trains on distinct samples, and `limit_train_batches` shortens all epochs equally."""
     model, trainer = fit(accumulate_grad_batches=2, limit_train_batches=limit)
     assert len(model.seen) == num_seen
@@ -93,7 +93,7 @@ def test_lightning_refuses_unsupported_options(caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")  # Lightning emits warnings
-def test_lightning_keeps_the_log_of_a_replica_that_was_lost(tmp_path: Path) -> None:
+def test_lightning_keeps_the_log_of_a_writer_that_died(tmp_path: Path) -> None:
     """The new writer chose the same log folder when it started, and Lightning would empty that folder."""
     import lightning
     from lightning.pytorch.loggers import CSVLogger
