@@ -19,7 +19,7 @@ PATIENCE_S = 180.0
 @pytest.mark.parametrize(
     ("name", "needs", "num_lines", "num_steps"),
     [
-        pytest.param("forecasting", "pytorch_forecasting", 2, 27, marks=pytest.mark.extended),
+        pytest.param("forecasting", "pytorch_forecasting", 2, 24, marks=pytest.mark.extended),
         pytest.param("finetuning", "transformers", 2, 56, marks=pytest.mark.extended),
         ("language_model", "torch", 11, 40),
     ],
