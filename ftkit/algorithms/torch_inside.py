@@ -85,7 +85,8 @@ _watch_uncompiled: Callable[[object, Callable[[], None], Callable[[], None]], bo
 
 def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function so that `torch.compile` calls it without tracing it."""
-    untraced: Callable[P, T] = _torch._disable_dynamo(fn)
+    # torch stores an attribute on the callable, which a bound method does not allow.
+    untraced: Callable[P, T] = _torch._disable_dynamo(lambda *args, **kwargs: fn(*args, **kwargs))
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         return (untraced if torch.compiler.is_compiling() else fn)(*args, **kwargs)

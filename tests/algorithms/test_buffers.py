@@ -204,6 +204,23 @@ def test_sync_batchnorm_pairs_the_last_micro_batches_of_replicas_that_have_diffe
     torch.testing.assert_close(torch.cat(replicas(2, train, **PATIENT)), wanted)
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile warns about this at a graph break
+def test_a_compiled_replica_keeps_the_same_buffers_as_an_eager_one(replicas):
+    def train(manager, rank):
+        model = nn.Sequential(nn.Linear(4, 4), nn.SyncBatchNorm(4), nn.BatchNorm1d(4), Centered()).double()
+        ddp, optimizer = prepare(manager, model)
+        called = torch.compile(ddp, backend="eager") if rank else ddp
+        for step in range(4):
+            optimizer.zero_grad()
+            called(data(rank, step)).backward()
+            optimizer.step()
+            assert optimizer.committed
+        return model.state_dict()
+
+    torch.testing.assert_close(*replicas(2, train, collective_timeout=90, **PATIENT), rtol=0, atol=0)
+
+
 class Reviving(nn.Module):
     """Writes a sample into its own weight through `.data` in some steps."""
 
