@@ -65,7 +65,7 @@ def replicate(
 
 
 def _items_of_lists(module: nn.Module) -> list[nn.Module]:
-    """Return the items of the outermost `ModuleList`s; nested lists are flattened."""
+    """Return the items of the outermost module lists; nested lists are flattened."""
     found: list[nn.Module] = []
     for part in module.children():
         is_item = isinstance(module, nn.ModuleList) and type(part) is not nn.ModuleList
@@ -84,7 +84,7 @@ def fully_shard(
 
     This applies torch's `fully_shard` with `options` to each unit and then to the module, and calls
     `replicate`. FSDP2 gathers one unit at a time. By default, the units are the items of the outermost
-    `ModuleList`s: the transformer blocks, but not the experts inside a block.
+    module lists: the transformer blocks, but not the experts inside a block.
     """
     shard(module, units=units, **options)
     return replicate(manager, module)
