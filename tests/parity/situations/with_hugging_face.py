@@ -324,7 +324,7 @@ def adalora_prunes_ranks_by_importance(run):
         def on_optimizer_step(self, args, state, control, model, **_):
             model.base_model.update_and_allocate(state.global_step)
 
-    budget = {"init_r": 4, "target_r": 2, "tinit": 1, "tfinal": 1, "total_step": 8}
+    budget = {"init_r": 4, "target_r": 2, "tinit": 1, "tfinal": 1, "total_step": 8, "task_type": "CAUSAL_LM"}
     model = peft.get_peft_model(llama(), peft.AdaLoraConfig(target_modules=["q_proj", "v_proj"], **budget))
     return fit_language_model(run, model, Allocate(), num_train_epochs=1)
 
@@ -335,8 +335,9 @@ def sft_with_wrapped_packing(run):
     return trl_fit(run, SFTTrainer, SFTConfig, data, packing=True, packing_strategy="wrapped", max_length=8)
 
 
-@situation(kind="healing", tolerance=1e-5)
+@situation(kind="healing", tolerance=1e-5, oracle_size=1)
 def dpo_with_lora_and_precomputed_reference(run):
+    """Under DDP, rank 1 does not find the cache file that TRL writes for a dataset in memory."""
     more = {"peft_config": peft.LoraConfig(r=2)}
     return trl_fit(run, DPOTrainer, DPOConfig, preferences(), more=more, precompute_ref_log_probs=True)
 
