@@ -66,7 +66,9 @@ def _shard_indices(loader: Any, config: Any, world_size: int) -> None:
         return
     sampler = get_sampler(loader)
     is_unseeded = getattr(sampler, "generator", False) is None
-    if world_size > 1 and is_unseeded and not isinstance(sampler, SeedableRandomSampler):
+    # With `use_seedable_sampler`, Accelerate lets other samplers draw from torch's global generator.
+    is_seedable = config.use_seedable_sampler or isinstance(sampler, SeedableRandomSampler)
+    if world_size > 1 and is_unseeded and not is_seedable:
         seed = int(torch.empty((), dtype=torch.int64).random_().item())
         sampler.generator = torch.Generator().manual_seed(seed)
     name = sharding.index_attribute(loader)
