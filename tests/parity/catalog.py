@@ -27,7 +27,7 @@ class Situation:
     victim: int | None = None
     """Situations whose ranks hold different buffers kill replica 1, since DDP keeps the buffers of rank 0."""
     refused: str | None = None
-    """The feature cannot be supported: ftkit must raise an error with this name before the first step."""
+    """For a feature that cannot be supported: a pattern for the error that names it at setup."""
     warns: str | None = None
     """A pattern that one of ftkit's warnings must match."""
     warns_after_kill: str | None = None

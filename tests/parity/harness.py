@@ -151,12 +151,12 @@ def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) ->
         return [json.loads(p.read(".json")) for p in replicas]
 
 
-def _require_refusal(job: Job, feature: str) -> None:
+def _require_refusal(job: Job, error: str) -> None:
     job.wait(lambda: all(p.child.poll() is not None for p in job.processes), "the refusal", [])
     for process in job.processes:
-        named = re.search(rf"^ftkit\.errors\.\w+: .*{feature}", process.read(".log"), re.MULTILINE)
-        job.require(process.child.poll() and named, f"no error of ftkit names {feature}")
-        job.require(not process.steps(), f"{feature} was refused only after training had begun")
+        named = re.search(rf"^[\w.]*{error}", process.read(".log"), re.MULTILINE)
+        job.require(process.child.poll() and named, f"no error matches {error!r}")
+        job.require(not process.steps(), "the error came only after training had begun")
 
 
 def differences(found: dict, expected: dict, tolerance: float) -> dict[str, str]:

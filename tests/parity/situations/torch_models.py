@@ -202,7 +202,7 @@ def gradients_compressed_by_the_fp16_hook(run):
     return loop.train()
 
 
-@situation(kind="options", refused="(comm_hook|own_hook)")
+@situation(kind="options", refused="ConfigError: .*(comm_hook|own_hook)")
 def communication_hook_of_the_script(run):
     """The hook calls a collective on a fixed process group, which a changing quorum does not have."""
 

@@ -343,7 +343,13 @@ def dpo_with_lora_and_precomputed_reference(run):
 
 
 @situation(kind="ports", tolerance=1e-5)
-def grpo_with_groups_that_span_replicas_and_accumulation(run):
+def grpo_with_accumulation_and_rewards_scaled_over_the_batch(run):
+    return grpo(run, num_generations=8, gradient_accumulation_steps=2, scale_rewards="batch")
+
+
+@situation(kind="ports", refused="ValueError: .*num_generations")
+def grpo_with_groups_that_span_replicas(run):
+    """`GRPOConfig` checks the group size against a single process before the script calls ftkit."""
     return grpo(run, num_generations=16, gradient_accumulation_steps=2, scale_rewards="batch")
 
 
