@@ -1,6 +1,6 @@
-"""Fault tolerant PyTorch training over etcd: per-step recovery, no coordinator of its own."""
+"""Fault-tolerant PyTorch training with per-step recovery, coordinated through etcd alone."""
 
-# Names are imported when they are used, so that `ftkit status` does not wait for torch.
+# Names are imported lazily, so that `ftkit status` does not have to import torch.
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def __getattr__(name: str) -> object:
     if name not in _HOMES:
         raise AttributeError(f"module 'ftkit' has no attribute {name!r}")
     collects = gc.isenabled()
-    gc.disable()  # else it looks, again and again, at the million objects of which torch consists
+    gc.disable()  # otherwise the collector repeatedly scans the million objects that importing torch creates
     try:
         return getattr(importlib.import_module(_HOMES[name]), name)
     finally:

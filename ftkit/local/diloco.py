@@ -1,7 +1,9 @@
-"""Train alone for many inner steps, then average with the other replicas what has been learnt: DiLoCo.
+"""DiLoCo: train independently for many inner steps, then average the replicas' parameter updates.
 
-The hooks around the inner optimizer's step run on the training thread: they count, let a round take its
-snapshot, and merge its result. All that members do together happens beside it (`runtime.round_thread`).
+A round is one such synchronization, and a fragment is the part of the model that a round averages. Hooks on
+the inner optimizer's step run on the training thread: they count steps, let a round take a snapshot of the
+model, and merge the round's result into the model. All communication between replicas runs on a background
+thread (`ftkit.local.round_thread`).
 """
 
 from __future__ import annotations
@@ -37,31 +39,33 @@ OuterOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 
 
 class DiLoCo:
-    """Local training with an outer optimizer; use it as a context around the training loop.
+    """A context manager that wraps the training loop and runs local training with an outer optimizer.
 
-    The loop is that of a single process, with torch's own optimizer and GradScaler; with ftkit's DataLoader
-    each sample counts once.
+    Write the loop as for a single process, with torch's own optimizer and GradScaler. With ftkit's
+    DataLoader, each sample is counted exactly once.
 
     Args:
         manager: the manager of this replica; it needs no `state_dict`.
-        model_fragments: the model, or a list of its parts, each of which is averaged by itself.
-        inner_optimizer: trains the model between rounds, as without ftkit; or a list of several, which share
-            the parameters: a step of the last one ends an inner step.
-        outer_optimizer: a new torch optimizer over the model's parameters, or one per fragment. None: SGD
-            with Nesterov momentum, lr 0.7, and a momentum that grows to 0.9 in the first 27 rounds.
-        sync_every: inner steps in which each fragment is averaged once.
-        backup_device: accepted for torchft's sake; the global parameters are in host memory.
-        pin_memory: pin that memory, if there is a CUDA device.
-        use_bucketization: accepted; there are always buckets.
-        bucket_cap_mb: the size of a bucket.
-        should_quantize: send 8-bit integers (True or "int8"), or "int4"; what is lost by that is sent later.
-        fragment_sync_delay: inner steps between the snapshot and the merge, during which the others are
-            waited for; None: as many as it takes, so that training never waits for a slower replica.
-        fragment_update_alpha: how much of its own way a replica keeps in a merge.
-        num_fragments: cut the model into so many fragments of about equal size.
-        keep_overlap: keep what is learnt between snapshot and merge; False is the published rule.
-        schedulers: stepped after each inner step, but not after those that a faster replica makes beyond the
-            others'; so all keep to the job's place, joiners too.
+        model_fragments: the model, or a list of its parts, each of which is averaged separately.
+        inner_optimizer: the optimizer that trains the model between rounds, or a list of optimizers that
+            divide the parameters among them. A step of the last optimizer completes an inner step.
+        outer_optimizer: a new torch optimizer over the model's parameters, or one per fragment. None selects
+            SGD with lr 0.7 and a Nesterov momentum that grows to 0.9 in the first 27 rounds.
+        sync_every: the number of inner steps in which each fragment is averaged once.
+        backup_device: accepted for torchft compatibility; the global parameters are always in host memory.
+        pin_memory: whether to pin that host memory if there is a CUDA device.
+        use_bucketization: accepted for torchft compatibility; ftkit always uses buckets.
+        bucket_cap_mb: the size of a bucket in MiB.
+        should_quantize: send 8-bit integers (True or "int8") or 4-bit integers ("int4"). The quantization
+            error is sent in later rounds.
+        fragment_sync_delay: the number of inner steps between the snapshot and the merge, which overlap with
+            communication. None allows as many as needed, so training never waits for a slower replica.
+        fragment_update_alpha: the weight, from 0 to 1, that a merge gives to the replica's local parameters.
+        num_fragments: the number of fragments of about equal size into which the model is split.
+        keep_overlap: whether to keep the updates made between snapshot and merge. False selects the rule of
+            the Streaming DiLoCo paper.
+        schedulers: learning rate schedulers, which ftkit steps after each inner step, except for the extra
+            steps of a faster replica. All replicas, including new ones, thus follow the same schedule.
     """
 
     _averages = False
@@ -88,13 +92,17 @@ class DiLoCo:
         self._inner = list(inner_optimizer) if isinstance(inner_optimizer, Sequence) else [inner_optimizer]
         for optimizer in self._inner:
             if not isinstance(optimizer, torch.optim.Optimizer):
-                raise ConfigError(f"the inner optimizer is a {type(optimizer).__name__}, not one of torch's")
+                raise ConfigError(
+                    f"the inner optimizer must be a torch.optim.Optimizer, not {type(optimizer).__name__}"
+                )
         self._manager = manager
         self._engine = engine_of(manager)
         self._rank = f"rank {manager.settings.group_rank}"
         self._schedulers = list(schedulers)
         if any(isinstance(s, torch.optim.lr_scheduler.ReduceLROnPlateau) for s in self._schedulers):
-            raise ConfigError("ReduceLROnPlateau follows a metric: leave it out of `schedulers`, and step it")
+            raise ConfigError(
+                "ReduceLROnPlateau needs a metric; remove it from `schedulers` and call its step() yourself"
+            )
         trained = self._trained()
         self._num_trained = len(trained)
         fragments = fragments_of(model_fragments, trained, num_fragments)
@@ -123,37 +131,37 @@ class DiLoCo:
         self._round_thread = RoundThread(self._peers, self._round, num_fragments=len(fragments))
         self._rounds: Handover[Place] = self._round_thread.handover
         self.last_round = self._round.place(manager.version)
-        """The last one that is in the model: its `number`, `version` and `members`."""
+        """The last round that was merged into the model, with its `number`, `version` and `members`."""
         manager.register_state_dict_fn("local training", self._round_thread.load, self._round.save)
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self.local_step = 0
-        """Inner steps that this member has made."""
+        """The number of inner steps that this replica has taken."""
         self._sent = [0] * len(fragments)
-        """What was done at the last snapshot that was committed, by fragment."""
+        """For each fragment, the value of `_done` at its last committed snapshot."""
         self._taken = 0
-        """What was done at the last snapshot."""
+        """The value of `_done` at the last snapshot."""
         self._merge_at = 0
-        """How many inner steps after the last round the result of the round that is under way is merged."""
+        """The inner step, counted from the last round, at which the running round's result is merged."""
         self._waits = False
-        """Whether training waits for that result then."""
+        """Whether training blocks at `_merge_at` until the result has arrived."""
         self._syncing = 0
-        """Rounds that `sync` still waits for."""
+        """The number of rounds that `sync` is still waiting for."""
         self._needs_round = False
-        """Whether the samples that this member holds are used up."""
+        """Whether this replica has used up its assigned samples."""
         self._resumed_at: int | None = None
-        """Inner steps that were made before the checkpoint was written, if one was loaded."""
+        """The `local_step` of the loaded checkpoint, or None if no checkpoint was loaded."""
         self._begun = False
         self._scheduled = 0
-        """To which inner step of the job the schedulers have come."""
+        """The job-wide inner step to which the schedulers have advanced."""
 
     # -- the context ---------------------------------------------------------------------------------
 
     def __enter__(self) -> DiLoCo:
-        """Join the job; the model then holds the global parameters."""
+        """Join the job and load the global parameters into the model."""
         if self._begun:
             raise FtkitError(
-                "local training ends with its context, which can be entered once: put the loop over data "
-                "epochs inside of it"
+                "the context of LocalSGD or DiLoCo can be entered once only; put the loop over epochs "
+                "inside the `with` block"
             )
         self._hold_global()
         reshard(self._modules)
@@ -175,7 +183,7 @@ class DiLoCo:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End local training here: the manager stays in the job until its own end, or the next round."""
+        """Stop local training; the manager stays in the job until it shuts down or the next round starts."""
         while self._hooks:
             self._hooks.pop().remove()
         self._round_thread.close(finished=error is None)
@@ -204,7 +212,7 @@ class DiLoCo:
 
     @property
     def _done(self) -> int:
-        """How much this member has done: samples, or inner steps if it does not read them from ftkit."""
+        """The work done so far, in samples, or in inner steps if ftkit's DataLoader is not used."""
         made = self.local_step - (self._resumed_at or 0)
         return self._dealer.num_drawn if self._dealer.in_use else made
 
@@ -214,26 +222,26 @@ class DiLoCo:
 
     @property
     def _due(self) -> int:
-        """At which inner step after the last round the next snapshot is taken."""
+        """The inner step, counted from the last round, at which the next snapshot is taken."""
         return self._interval - (self._schedule.delay or 0)
 
     @property
     def _blocked(self) -> bool:
-        """Whether there is nothing to train on before the next round."""
+        """Whether training cannot continue until the next round has finished."""
         return self._syncing > 0 or self._needs_round
 
     def _look_in(self) -> None:
-        """Merge what is there, and let the next round begin when it is due."""
+        """Merge any finished round, and start the next round if it is due."""
         if not self._hooks:
             raise FtkitError(
-                "read the DataLoader, and call `sync`, inside of the context of LocalSGD or DiLoCo"
+                "iterate over the DataLoader and call `sync` only inside the context of LocalSGD or DiLoCo"
             )
         rounds = self._rounds
         rounds.look()
         while True:
             self._round_thread.check()
-            # A whole interval over time: wait for whatever it takes, but for no slower replica if there is no
-            # fixed delay.
+            # If the round is a whole interval overdue, block until it finishes. Without a fixed delay, block
+            # only for a quorum, and never for a slower replica.
             overdue = self._round.since >= 2 * self._interval
             blocked = self._blocked
             late = blocked or (overdue and not (self._schedule.delay is None and rounds.in_quorum))
@@ -265,11 +273,11 @@ class DiLoCo:
                 return
 
     def _offer(self) -> None:
-        """Let a round take its snapshot now."""
+        """Let the round thread take a snapshot of the model now."""
         if len(self._trained()) != self._num_trained:
             raise ConfigError(
-                "the inner optimizer was given other parameters after local training was set up: they would "
-                "not be averaged. Give it all that it will ever train before that, frozen or not"
+                "the inner optimizer's parameters changed after local training was set up, and new ones "
+                "would not be averaged. Add all parameters, including frozen ones, before the setup"
             )
         part, delay = self._round, self._schedule.delay
         if not self._rounds.under_way:
@@ -285,7 +293,7 @@ class DiLoCo:
         self._rounds.offer(held=self._blocked or (self._waits and delay == 0), firmly=self._blocked)
 
     def _merge(self) -> None:
-        self.last_round = place = self._told()
+        self.last_round = place = self._reported_place()
         fragment = self._schedule.fragment(place.number - 1)
         if place.sound:
             reshard(self._modules)
@@ -299,9 +307,10 @@ class DiLoCo:
             self._syncing -= 1
         self._sent[fragment] = self._taken
         self._dealer.merge(place.dealt)
-        if not place.sound:  # in one fragment, so soon in all
+        if not place.sound:  # non-finite values in one fragment would soon spread to all fragments
             logger.warning(
-                "parameters were not finite: took the global ones, and a new inner optimizer state"
+                "this replica's parameters were not finite (NaN or infinity); it loaded the global "
+                "parameters and reset the inner optimizer's state"
             )
             self._take_global()
             for optimizer in self._inner:
@@ -311,23 +320,23 @@ class DiLoCo:
         self._engine.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
 
     def _adopt(self) -> None:
-        """Take over the global parameters, and the place of the others in the schedule."""
-        self.last_round, healed = self._told(), self._rounds.received
+        """Load the global parameters, and move to the other replicas' position in the schedule."""
+        self.last_round, healed = self._reported_place(), self._rounds.received
         self._take_global()
         self._round.since, self._round.merged = self._rounds.ahead, self.last_round.number
         self._needs_round = False
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # torch misses the steps of the optimizer
+            warnings.simplefilter("ignore")  # torch warns about scheduler steps without optimizer steps
             self._load_schedules()
             self._follow_schedule()
         self._engine.note_merge(self.last_round.number, healed=healed)
 
-    def _told(self) -> Place:
+    def _reported_place(self) -> Place:
         assert self._rounds.place is not None, "a quorum was joined"
         return self._rounds.place
 
     def _take_global(self) -> None:
-        """Make the global parameters the model's: what this member has not sent is gone."""
+        """Load the global parameters into the model, discarding local updates that were not sent."""
         reshard(self._modules)
         with self._round.still():
             self._global.adopt()
@@ -336,9 +345,10 @@ class DiLoCo:
         self._dealer.adopt(self.last_round.dealt)
 
     def _follow_schedule(self) -> None:
-        """Bring the schedulers to the job's place: one step of theirs for each inner step of the job.
+        """Step the schedulers until they have taken one step for each inner step of the job.
 
-        Who is faster, or goes on while a round is repeated, would else come to the end of its schedule early.
+        Otherwise a replica that is faster, or that keeps training while a round is retried, would reach the
+        end of its schedule early.
         """
         place = self.last_round.inner_steps + min(self._round.since, self._interval)
         for _ in range(self._scheduled, place):
@@ -347,7 +357,10 @@ class DiLoCo:
         self._scheduled = max(self._scheduled, place)
 
     def _save_schedules(self) -> None:
-        """Note the schedules for who joins or resumes: each rate may follow from the last one."""
+        """Save the schedulers' state for replicas that join or resume.
+
+        A step count is not enough, because a scheduler may compute each learning rate from the previous one.
+        """
         if not self._schedulers:
             return
         found = {
@@ -355,11 +368,11 @@ class DiLoCo:
             "states": [scheduler.state_dict() for scheduler in self._schedulers],
             "groups": [{k: v for k, v in group.items() if k != "params"} for group in self._groups()],
         }
-        if can_be_sent(found):  # else who joins steps its own from their beginning
+        if can_be_sent(found):  # otherwise a joining replica replays its own schedulers from the start
             self._round.schedules = copy.deepcopy(found)
 
     def _load_schedules(self) -> None:
-        """Go back to what was noted, by this member or another."""
+        """Restore the scheduler state that this replica or a peer saved."""
         saved = copy.deepcopy(self._round.schedules)
         if not self._schedulers or not saved:
             self._scheduled = max((getattr(s, "last_epoch", 0) for s in self._schedulers), default=0)
@@ -370,10 +383,10 @@ class DiLoCo:
         for group, values in zip(self._groups(), saved["groups"], strict=True):
             group.update(values)
 
-    # -- what a script may ask for -----------------------------------------------------------------------
+    # -- methods for user scripts - -----------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Average every fragment now, between two inner steps; all members must call it."""
+        """Average every fragment now. All replicas must call this, between two inner steps."""
         self._syncing = self._schedule.num_fragments
         try:
             self._look_in()
@@ -381,13 +394,13 @@ class DiLoCo:
             self._syncing = 0
 
     def _wait_for_round(self) -> None:
-        """Wait for samples, which are dealt in rounds."""
+        """Wait for the next round, which assigns new samples to this replica."""
         self._needs_round = True
         self._look_in()
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:
-        """Let the model hold the global parameters in a `with` block, for evaluation and export."""
+        """Put the global parameters into the model inside a `with` block, for evaluation or export."""
         self._hold_global()
         reshard(self._modules)
         tensors = [local(t.detach()) for fragment in self._global.fragments for t in fragment.tensors]
@@ -403,10 +416,11 @@ class DiLoCo:
                     tensor.copy_(value)
 
     def _hold_global(self) -> None:
-        """See that the global parameters are there, and the model's own may change for a while.
+        """Make sure that the global parameters exist and that the model can be overwritten temporarily.
 
-        Before the first quorum they are the model's. Later a snapshot may still be copied; and with several
-        ranks none may step its part of them before the others.
+        Before the first quorum, the global parameters are copied from the model. Later, this waits until any
+        snapshot has been copied. With several ranks it also waits for the reduction, because no rank may
+        update its shard of the global parameters before the other ranks do.
         """
         if not self._begun and self._resumed_at is None:
             self._global.copy_from_model()
@@ -416,30 +430,33 @@ class DiLoCo:
             self._round_thread.check()
 
     def state_dict(self) -> dict[str, object]:
-        """Return a copy of the outer state, for a checkpoint; model and inner optimizer are the script's.
+        """Return a copy of the outer state for a checkpoint, without the model and inner optimizer.
 
-        Each rank of a group has its own part; call it on all of them.
+        Each rank of a replica group holds its own shard of the state, so call this on every rank.
         """
         self._hold_global()
         with self._round.still() as state:
             counters = {"local_step": self.local_step, "manager": self._manager.state_dict()}
-            saved = {**state, "outer": {**state["outer"], "rest": []}}  # that is in the script's model
-            # torch.distributed.checkpoint saves once what all ranks call alike, and takes a tuple as a whole.
+            # the script saves these tensors with its model
+            saved = {**state, "outer": {**state["outer"], "rest": []}}
+            # torch.distributed.checkpoint deduplicates keys that are equal on all ranks, hence the rank in
+            # the key. It does not look inside a tuple.
             return {self._rank: ({**copy.deepcopy(saved), **counters},)}
 
     def load_state_dict(self, state: dict[str, object]) -> None:
-        """Continue from a checkpoint; before the context is entered.
+        """Resume from a checkpoint. Call this before entering the context.
 
-        The manager then has the version of that time: who has a checkpoint hands it to those that have none.
+        The manager takes the checkpoint's version, so a replica that loaded a checkpoint sends its state to
+        the replicas that did not.
         """
         if self._hooks:
-            raise FtkitError("load the state of local training before its context is entered")
+            raise FtkitError("load the state of local training before entering its context")
         found: Any = state.get(self._rank)
         if not found:
-            raise FtkitError(f"the checkpoint has no state of local training for {self._rank} of a group")
+            raise FtkitError(f"the checkpoint has no local training state for {self._rank} of this replica")
         (saved,) = found
         self._manager.load_state_dict(saved["manager"])
         self._round.load(saved)
-        if self._round.number:  # the state may have been saved before its last round was digested
+        if self._round.number:  # the state may have been saved before its last round was hashed
             self._round.reckon()
         self._resumed_at = self.local_step = int(saved["local_step"])

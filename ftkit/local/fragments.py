@@ -1,7 +1,7 @@
-"""Decide which parts of a model are averaged together, and in which inner step.
+"""Split a model into fragments that are averaged together, and schedule the round for each fragment.
 
-Pure, and a function of the model and the settings alone: the number of a round names its fragment on every
-member (L5), also on one that joins late. It knows no manager.
+The result depends only on the model and the settings, not on the manager. The round number therefore
+identifies the same fragment on every replica (invariant L5), including a replica that joins late.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from ftkit.errors import ConfigError
 Named = list[tuple[str, torch.Tensor]]
 
 _LARGEST = 1e30
-"""Members' values up to this can be added up in float32."""
+"""The largest magnitude that can safely be summed over the replicas in float32."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """When each of `num_fragments` is averaged: once in `sync_every` inner steps, evenly spread.
+    """A schedule that averages each fragment once in `sync_every` inner steps, at even intervals.
 
-    `delay` is the number of inner steps between the snapshot and the merge (Streaming DiLoCo, arXiv
-    2501.18512, calls it tau); None: as many as the round takes.
+    `delay` is the number of inner steps between the snapshot and the merge (tau in Streaming DiLoCo, arXiv
+    2501.18512). None means as many steps as the round takes.
     """
 
     sync_every: int
@@ -34,10 +34,10 @@ class Schedule:
 
     def __post_init__(self) -> None:
         if self.num_fragments < 1:
-            raise ConfigError(f"a model has at least one fragment, not {self.num_fragments}")
+            raise ConfigError(f"a model must have at least one fragment, not {self.num_fragments}")
         if self.sync_every < self.num_fragments:
             raise ConfigError(
-                f"sync_every={self.sync_every} leaves some of {self.num_fragments} fragments no inner step"
+                f"sync_every={self.sync_every} must be at least the number of fragments, {self.num_fragments}"
             )
         shortest = min(self.interval(p) for p in range(self.num_fragments))
         if self.delay is not None and not 0 <= self.delay < shortest:
@@ -46,18 +46,18 @@ class Schedule:
             )
 
     def fragment(self, number: int) -> int:
-        """Return which fragment round `number` (0, 1, …) averages."""
+        """Return the index of the fragment that round `number` (0, 1, …) averages."""
         return number % self.num_fragments
 
     def interval(self, number: int) -> int:
-        """Return how many inner steps after the round before it this one is due."""
+        """Return the number of inner steps between the previous round and round `number`."""
         p = self.fragment(number)
         return (p + 1) * self.sync_every // self.num_fragments - p * self.sync_every // self.num_fragments
 
 
 @dataclass(frozen=True, slots=True)
 class Fragment:
-    """The tensors that are averaged in one round; `buffers` are averaged, but not trained."""
+    """The tensors that are averaged in one round. The `buffers` are averaged but not trained."""
 
     names: tuple[str, ...]
     parameters: tuple[torch.Tensor, ...]
@@ -67,7 +67,7 @@ class Fragment:
 
     @property
     def tensors(self) -> tuple[torch.Tensor, ...]:
-        """All of them, parameters first."""
+        """All tensors of the fragment: first the parameters, then the buffers."""
         if not self.slots:
             return self.parameters + self.buffers
         return self.parameters + tuple(map(_current, self.slots, self.buffers))
@@ -83,9 +83,10 @@ def _current(slot: tuple[nn.Module, str, torch.Size], first: torch.Tensor) -> to
 
 
 def cut(sizes: Sequence[int], num: int) -> list[list[int]]:
-    """Cut tensors 0, 1, … of these sizes into `num` parts of about equal size; return their indices.
+    """Partition tensors with the given sizes into `num` parts of similar size, and return their indices.
 
-    The largest tensor comes first and goes into the emptiest part: no part is more than 4/3 of the best cut.
+    Tensors are assigned from largest to smallest, each to the emptiest part. The largest part is then at most
+    4/3 as large as in an optimal partition.
     """
     parts: list[list[int]] = [[] for _ in range(num)]
     filled = [0] * num
@@ -99,14 +100,15 @@ def cut(sizes: Sequence[int], num: int) -> list[list[int]]:
 def fragments_of(
     model: nn.Module | Sequence[nn.Module], trained: Iterable[torch.Tensor], num_fragments: int = 1
 ) -> list[Fragment]:
-    """Cut a model into fragments: one per module of a list, or `num_fragments` of one module, by size.
+    """Split a model into fragments: one per module of a list, or `num_fragments` of similar size.
 
-    `trained` are the parameters of the inner optimizers; those that are frozen are not averaged. Buffers of
-    floating-point numbers go with the first fragment, but for those with values that have no mean: masks.
+    `trained` are the parameters of the inner optimizers; other, frozen parameters are not averaged.
+    Floating-point buffers belong to the first fragment, except for buffers that cannot be averaged, such as
+    attention masks.
     """
     modules = [model] if isinstance(model, nn.Module) else list(model)
     if len(modules) > 1 and num_fragments > 1:
-        raise ConfigError("give either a list of fragments or `num_fragments`, not both")
+        raise ConfigError("pass either a list of fragments or `num_fragments`, not both")
     wanted = dict.fromkeys(trained)
     homes: dict[torch.Tensor, str] = {}
     found: list[Named] = []
@@ -115,7 +117,7 @@ def fragments_of(
         members: Named = [(prefix + name, p) for name, p in module.named_parameters() if p in wanted]
         for name, p in members:
             if p in homes:
-                raise ConfigError(f"{homes[p]} and {name} are one parameter in two fragments")
+                raise ConfigError(f"{homes[p]} and {name} are the same parameter in two fragments")
             homes[p] = name
         found.append(members)
     _refuse_unequal(modules, list(wanted), homes)
@@ -141,24 +143,24 @@ def fragments_of(
 def _refuse_unequal(
     modules: Sequence[nn.Module], trained: list[torch.Tensor], homes: dict[torch.Tensor, str]
 ) -> None:
-    """Refuse what is trained, but not averaged: the members would come to differ in it."""
-    homeless = [i for i, parameter in enumerate(trained) if parameter not in homes]
-    if homeless:
-        shape = list(trained[homeless[0]].shape)
+    """Raise a ConfigError if a parameter is trained but not averaged, because replicas would diverge."""
+    unassigned = [i for i, parameter in enumerate(trained) if parameter not in homes]
+    if unassigned:
+        shape = list(trained[unassigned[0]].shape)
         raise ConfigError(
-            f"parameter {homeless[0]} of the inner optimizer, of shape {shape}, is in no fragment: the "
-            f"members would come to differ in it ({len(homeless)} such)"
+            f"parameter {unassigned[0]} of the inner optimizer, of shape {shape}, is in no fragment, so the "
+            f"replicas would diverge (affected parameters: {len(unassigned)}); add it to a fragment"
         )
     named = [pair for module in modules for pair in module.named_parameters()]
     untrained = [name for name, p in named if p.requires_grad and p not in homes]
     if untrained:
         raise ConfigError(
-            f"{untrained[0]} requires a gradient, but is in no inner optimizer given here: it would not be "
-            f"averaged, and the members would come to differ in it ({len(untrained)} such). Give a list of "
+            f"{untrained[0]} requires a gradient, but is in no inner optimizer, so it would not be averaged "
+            f"and the replicas would diverge (affected parameters: {len(untrained)}). Pass a list of "
             "all optimizers that train the model, and freeze the rest with `requires_grad_(False)`"
         )
 
 
 def _has_mean(buffer: torch.Tensor) -> bool:
-    """Say whether a buffer may be averaged: an attention mask holds -inf, or the smallest number there is."""
+    """Return True if a buffer can be averaged. A mask that holds -inf or the dtype's minimum cannot."""
     return bool((buffer.detach().float().abs() < _LARGEST).all())

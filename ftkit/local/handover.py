@@ -1,9 +1,10 @@
-"""What the training thread and the round thread of local training tell each other.
+"""Pass requests and events between the training thread and the round thread of local training.
 
-The training thread asks for rounds, and hears at the end of an inner step what has become of them. A replica
-group of several ranks makes each inner step together, and its model must change on all of them at the end of
-the same one. So the round threads of a group agree on a step, a little ahead of training, at whose end their
-news count. A rank that would wait for news hears them at once: all ranks wait in the same places.
+The training thread requests rounds, and processes the resulting events ("news") at the end of an inner step.
+The ranks of a replica group take each inner step together, so their model shards must change at the end of
+the same step. The group's round threads therefore agree on a step, slightly ahead of training, at whose end
+an event takes effect. A rank that is blocked on an event processes it immediately, which is safe because all
+ranks block at the same points.
 """
 
 from __future__ import annotations
@@ -17,119 +18,120 @@ from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 AHEAD = 2
-"""How many inner steps ahead news is told, so that no rank has to wait for the agreement on it."""
+"""The number of inner steps by which events are scheduled ahead, so that no rank waits for the agreement."""
 
 Place = TypeVar("Place")
 
 
 class State(enum.Enum):
-    """How far the next round has come, as far as the training thread has heard."""
+    """The progress of the next round, as far as the training thread knows."""
 
-    RESTING = "none is due; no step of the manager has begun"
-    GATHERING = "members wait for each other, before they take their snapshots"
-    GATHERED = "all have come: the snapshot is due at the end of this member's inner step"
-    COPYING = "the snapshot is copied; the next inner step waits for that"
-    REDUCING = "summed over the members, voted on and applied; all of that again when it fails"
-    DONE = "committed: the model has yet to take it over"
+    RESTING = "no round is due, and no manager step has started"
+    GATHERING = "the replicas wait for each other before they take their snapshots"
+    GATHERED = "all replicas have arrived; the snapshot is due at the end of this inner step"
+    COPYING = "the snapshot is being copied, and the next inner step waits for the copy"
+    REDUCING = "the update is being reduced, voted on and applied, which is retried on failure"
+    DONE = "the round is committed, but not merged into the model yet"
 
 
 class Request(NamedTuple):
-    """What the training thread asks for."""
+    """A request from the training thread to start a round."""
 
     snapshot: bool
-    """Copy the model as it is now; else let the members wait for each other first."""
+    """Whether to copy the model now. If False, the replicas first wait for each other."""
     held: bool = False
-    """The training thread makes no inner step until the round is committed, or has failed."""
+    """Whether the training thread is blocked until the round is committed or has failed."""
     firmly: bool = False
-    """Nor when it has failed."""
+    """Whether the training thread stays blocked even after the round has failed."""
 
 
 class Handover(Generic[Place]):
-    """Requests go to the round thread, news come from it; `Place` is where a round has led."""
+    """The channel for requests to the round thread and events from it. `Place` is a round's outcome."""
 
     def __init__(self, agree: Callable[[int], int] | None, wake: Callable[[], None]) -> None:
-        """`agree` returns the greatest number that a rank of the group gives; None: there is one rank.
+        """Create the channel.
 
-        `wake` lets the round thread look for a request.
+        `agree` returns the maximum of a number over the ranks of the group, and is None for a single rank.
+        `wake` makes the round thread check for a request.
         """
         self._agree = agree
         self._wake = wake
-        # What the training thread knows; nobody else changes it.
+        # Only the training thread changes these fields.
         self.state = State.RESTING
         self.in_quorum = False
-        """Whether the members are connected and healed; else the next quorum forms, beside training."""
+        """Whether the replicas are connected and up to date. If not, a quorum forms in the background."""
         self.failed = False
-        """Whether the round has failed once: it is repeated, but training does not wait for it any more."""
+        """Whether the round has failed once. It is retried, but training no longer waits for it."""
         self.received = False
-        """Whether the global parameters were received from others: the model has to take them."""
+        """Whether global parameters were received from peers and must be loaded into the model."""
         self.ahead = 0
-        """Inner steps since the last round, of the member that has made most, when the quorum began."""
+        """The most inner steps that any replica had taken since the last round, when the quorum began."""
         self.wanted = 0
-        """Rounds that somebody wants at once."""
+        """The number of rounds that some replica has requested to run immediately."""
         self.place: Place | None = None
-        """Where the last round has led, or the last heal."""
+        """The outcome of the last round or state transfer."""
         self.error: BaseException | None = None
-        """What has ended the round thread."""
+        """The exception that stopped the round thread."""
         self.errand: Callable[[], None] | None = None
-        """What the round thread asks this one to do."""
+        """A callback that the round thread has asked the training thread to run."""
         self._made = 0
-        """Inner steps."""
+        """The number of inner steps taken."""
         self._request: Request | None = None
-        # What both threads change, under the condition.
+        # Both threads change these fields while holding the condition's lock.
         self._changed = threading.Condition()
         self._news: deque[tuple[float, Callable[[], None]]] = deque()
-        """What has happened, and at the end of which inner step the training thread hears it."""
+        """The pending events, each with the inner step at whose end the training thread processes it."""
         self._pause_at = math.inf
-        """At the end of which inner step the training thread waits until the ranks have agreed on one."""
+        """The inner step at whose end the training thread pauses until the ranks have agreed on a step."""
         self._look_at = math.inf
-        """The first inner step at whose end there is something to hear, or to wait for."""
+        """The first inner step at whose end the training thread must process an event or pause."""
 
     # -- the training thread -------------------------------------------------------------------------
 
     @property
     def under_way(self) -> bool:
-        """Whether a round was called for that has not been committed."""
+        """Whether a round has been requested and is not committed yet."""
         return self.state not in (State.RESTING, State.DONE)
 
     def end_step(self) -> bool:
-        """Count an inner step; say whether there is reason to look in. L4: takes no lock."""
+        """Count an inner step, and return True if there is work to do. Takes no lock (invariant L4)."""
         self._made += 1
         waits = self.state in (State.GATHERED, State.DONE) or self.received or self.wanted > 0
         waits = waits or self.errand is not None
         return waits or self._made >= self._look_at
 
     def look(self) -> None:
-        """Hear the news that count from this inner step on."""
+        """Process the events that take effect at this inner step."""
         with self._changed:
             self._changed.wait_for(lambda: self._made < self._pause_at)
             while self._news and self._news[0][0] <= self._made:
-                self._hear()
+                self._process_event()
         self._remind()
 
     def wait(self) -> None:
-        """Wait for the next news, and hear them; the other ranks of the group do so here, too."""
+        """Wait for the next event and process it. All ranks of the group call this at the same point."""
         with self._changed:
             self._changed.wait_for(lambda: self._news)
-            self._hear()
+            self._process_event()
         self._remind()
 
-    def _hear(self) -> None:
+    def _process_event(self) -> None:
         self._news[0][1]()
-        self._news.popleft()  # only now: until then the round thread takes no request
+        self._news.popleft()  # pop last, since the round thread takes requests once the queue is empty
         self._plan_look()
 
     def _remind(self) -> None:
-        """A request that was made before the news is met after them."""
+        """Wake the round thread for a request that was held back while events were pending."""
         if self._request is not None:
             self._wake()
 
     def gather(self) -> None:
-        """Let a round begin, which asks for a snapshot when all members have come."""
+        """Start a round that asks for the snapshot once all replicas have arrived."""
         self.state, self.failed = State.GATHERING, False
         self._ask(Request(snapshot=False))
 
     def offer(self, *, held: bool = False, firmly: bool = False) -> None:
-        """Let the next round take its snapshot of the model as it is now; see `Request`."""
+        """Let the next round take its snapshot of the model now. See `Request` for the arguments."""
         self.failed = self.failed and self.under_way
         self.state = State.COPYING
         self._ask(Request(True, held, firmly))
@@ -139,69 +141,73 @@ class Handover(Generic[Place]):
         self._wake()
 
     def wait_copied(self) -> None:
-        """Wait until the snapshot is copied; when a quorum has to form first, it is taken back."""
+        """Wait until the snapshot is copied, or is withdrawn because a new quorum must form first."""
         while self.state is State.COPYING and self.error is None:
             self.wait()
 
     def taken(self) -> None:
-        """The last round was merged, or the global parameters were taken over."""
+        """Record that the last round was merged or that the global parameters were loaded."""
         self.received = False
         if self.state is State.DONE:
             self.state = State.RESTING
 
-    # -- news: told by the round thread, heard on the training thread ----------------------------------
+    # -- events: sent by the round thread, run on the training thread ----------------------------------
 
     def left(self) -> None:
-        """The quorum is over, and another one forms."""
+        """Record that the quorum has ended and a new quorum is forming."""
         if self.state is State.COPYING:
             self.state, self._request = State.RESTING, None
         self.in_quorum, self.failed = False, self.under_way
 
     def joined(self, place: Place, *, ahead: int, wanted: int, received: bool, committed: bool) -> None:
-        """All members are in a quorum and healed. `committed`: that has ended the last round, too."""
+        """Record that all replicas are in a quorum and up to date.
+
+        `committed` means that joining the quorum also committed the last round.
+        """
         self.in_quorum, self.place, self.ahead, self.wanted = True, place, ahead, wanted
-        if received:  # a snapshot of before means nothing any more
+        if received:  # an earlier snapshot is now obsolete
             self.received, self.state, self._request = True, State.RESTING, None
         elif committed:
             self.state = State.DONE
 
     def gathered(self) -> None:
-        """All members have come to the round."""
+        """Record that all replicas have arrived at the round."""
         self.state = State.GATHERED
 
     def copied(self) -> None:
-        """The snapshot is copied."""
+        """Record that the snapshot has been copied."""
         self.state = State.REDUCING
 
     def committed(self, place: Place) -> None:
-        """The round is committed."""
+        """Record that the round has been committed."""
         self.state, self.place, self.wanted = State.DONE, place, max(0, self.wanted - 1)
 
     def asked(self, errand: Callable[[], None]) -> None:
-        """Something is to be done on this thread."""
+        """Record a callback that the training thread must run."""
         self.errand = errand
 
     def ended(self, error: BaseException) -> None:
-        """The round thread has ended."""
+        """Record the exception that stopped the round thread."""
         self.error = error
 
     # -- the round thread ----------------------------------------------------------------------------
 
     @property
     def requested(self) -> bool:
-        """Whether there is a request, made in knowledge of all that has happened."""
+        """Whether a request is pending and the training thread has processed all events."""
         return not self._news and self._request is not None
 
     def take_request(self) -> Request:
-        """Return the request, which is met from now on."""
+        """Remove and return the pending request."""
         request, self._request = self._request, None
-        assert request is not None, "it was there"
+        assert request is not None, "a request is pending"
         return request
 
     def tell(self, news: Callable[..., None], *args: object, at_once: bool = False, **more: object) -> None:
-        """Let the training thread hear `news(*args, **more)`, in the same inner step on all ranks.
+        """Schedule `news(*args, **more)` on the training thread, in the same inner step on all ranks.
 
-        `at_once`: it waits for them on all ranks anyway, or there is no other rank any more.
+        `at_once` skips the agreement on a step. Use it if the training threads of all ranks are already
+        waiting for the event, or if the other ranks have exited.
         """
         at = 0 if at_once or self._agree is None else self._agree(self._propose_step())
         with self._changed:
@@ -211,12 +217,12 @@ class Handover(Generic[Place]):
             self._changed.notify_all()
 
     def _propose_step(self) -> int:
-        """Name an inner step that the training thread will not go beyond before the ranks have agreed."""
+        """Propose an inner step that the training thread will not pass until the ranks have agreed."""
         with self._changed:
             while True:
                 self._pause_at = at = self._made + AHEAD
                 self._plan_look()
-                if self._made < at:  # else it may have missed that it has to wait
+                if self._made < at:  # otherwise the training thread may have missed the pause
                     return at
 
     def _plan_look(self) -> None:

@@ -1,4 +1,4 @@
-"""Train alone for many steps, then take the mean of all replicas' parameters: LocalSGD."""
+"""LocalSGD: train independently for many steps, then average the parameters of all replicas."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from ftkit.manager import Manager
 
 
 class LocalSGD(DiLoCo):
-    """DiLoCo without an outer optimizer: members average parameters instead of what they have learnt.
+    """A variant of DiLoCo without an outer optimizer, which averages parameters instead of their updates.
 
     Args:
         manager: the manager of this replica; it needs no `state_dict`.
-        model: what is trained.
-        optimizer: trains it, as without ftkit; or a list of several.
-        sync_every: steps between two averages.
+        model: the model to train.
+        optimizer: the ordinary torch optimizer that trains the model, or a list of optimizers.
+        sync_every: the number of steps between two synchronizations.
     """
 
     _averages = True

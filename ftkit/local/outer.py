@@ -1,16 +1,17 @@
-"""Hold what all members agree on, the global parameters G, and step them by what the members have learnt.
+"""Store the global parameters G, which are equal on all replicas, and apply the outer optimizer to them.
 
-The formulas of DiLoCo (arXiv 2311.08105), Streaming DiLoCo (2501.18512) and of the merge that keeps what was
-not sent (2605.20866), for one member; who sums over the members, and when, is the caller's business.
+This module implements, for one replica, the formulas of DiLoCo (arXiv 2311.08105), Streaming DiLoCo
+(2501.18512) and the merge that keeps unsent updates (2605.20866). The caller runs the all-reduce. x are the
+model's local parameters, and w is a replica's weight.
 
-    d  = G - s                     what this member has learnt since it took G; s is its snapshot
-    D  = sum(w q) / sum(w)         over the members; q is what each has sent, d or less
+    d  = G - s                     this replica's pseudo-gradient; s is its snapshot of x
+    D  = sum(w q) / sum(w)         the mean over the replicas; q is the part of d that was sent
     G' = outer step (G, D)
     x += (1 - alpha) (G' - G + q)  the merge
 
-All is float32 in host memory, one rounding per operation, so that equal members stay equal bit for bit (L3)
-on processors that fuse a multiplication with an addition and on those that do not. x and s are exact, too:
-what a model in bfloat16 cannot hold of x is kept beside it, so that small steps add up.
+All values are float32 in host memory, and each operation rounds once. Replicas therefore stay bitwise equal
+(invariant L3) whether or not their processors use fused multiply-add. x and s also have float32 precision:
+for a bfloat16 model the rounding error of x is stored separately, so that small updates accumulate.
 """
 
 from __future__ import annotations
@@ -32,25 +33,26 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.local.fragments import Fragment
 
 _SLICE = 2**18
-"""Elements that are worked on at a time, so that they stay in the cache."""
+"""The number of elements that are processed at a time, so that they stay in the CPU cache."""
 
 
 def _numbers(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the part of a tensor that lies on this rank, a complex one as pairs of real numbers."""
+    """Return this rank's shard of a tensor, viewing complex numbers as pairs of real numbers."""
     own = local(tensor)
     return torch.view_as_real(own) if own.is_complex() else own
 
 
 class GlobalParameters:
-    """The global parameters, and the one round that is under way.
+    """The global parameters and the working memory of the running round.
 
-    The training thread and the round thread hand over to each other, so that no two methods run at once.
+    The training thread and the round thread take turns, so no two methods run concurrently.
 
     Args:
-        fragments: the parts of the model, as `fragments_of` returns them.
-        averages: send parameters instead of differences, and take their mean for G: LocalSGD.
-        alpha: how much of its own way a member keeps in a merge, from 0 to 1.
-        keep_overlap: keep all that was not sent; else `x = (1 - alpha) G' + alpha x`, as published.
+        fragments: the parts of the model, as returned by `fragments_of`.
+        averages: whether to send parameters instead of differences and set G to their mean (LocalSGD).
+        alpha: the weight, from 0 to 1, that a merge gives to the replica's local parameters.
+        keep_overlap: whether to keep all unsent updates. If False, `x = (1 - alpha) G' + alpha x`, as in the
+            Streaming DiLoCo paper.
     """
 
     def __init__(
@@ -66,7 +68,7 @@ class GlobalParameters:
             raise ConfigError(f"fragment_update_alpha must be between 0 and 1, not {alpha}")
         self.fragments = fragments
         self.optimizer: Nesterov | GivenOptimizer | None = None
-        """Steps the parameters; without one their mean is taken."""
+        """The outer optimizer. If it is None, G becomes the mean of the replicas' parameters."""
         self._averages = averages
         self._alpha = alpha
         self._keep_overlap = keep_overlap
@@ -77,33 +79,34 @@ class GlobalParameters:
             return torch.zeros(size, dtype=torch.float32, device="cpu", pin_memory=pinned)
 
         self.values = [zeros(size) for size in sizes]
-        """G, flat, fragment by fragment: parameters, then buffers."""
+        """G as one flat tensor per fragment, with the parameters first and then the buffers."""
         self._lost = [
             zeros(size if any(_numbers(t).dtype.itemsize < 4 for t in f.tensors) else 0)
             for f, size in zip(fragments, sizes, strict=True)
         ]
-        """What the model cannot hold of its own values; empty for a fragment in float32."""
-        # Of the round that is under way: what this member sends, later what it merges; and the members' mean.
+        """The rounding error of the model's low-precision values; empty for a float32 fragment."""
+        # In the running round, `_own` holds first what this replica sends and later what it merges, and
+        # `_mean` holds the mean over the replicas.
         self._own, self._mean = (zeros(max(sizes)) for _ in range(2))
         self._keep = 0.0
-        """How much of itself a parameter keeps in the merge that is due."""
+        """The factor by which the pending merge multiplies the local parameters."""
         self._rest: list[torch.Tensor] = []
-        """What is not averaged; who joins receives it, too."""
+        """The tensors that are not averaged. A joining replica also receives them."""
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """The buffers among it, each with a copy: in the model it may change while it is sent."""
+        """The buffers in `_rest`, each with a copy, because the original may change while it is sent."""
 
     def trained(self, fragment: int) -> torch.Tensor:
         """Return the global values of a fragment's parameters, without its buffers."""
         return self.values[fragment][: sum(_numbers(p).numel() for p in self.fragments[fragment].parameters)]
 
     def views(self, fragment: int) -> list[torch.Tensor]:
-        """Return the global values of each parameter of a fragment, in its shape."""
+        """Return a view of the global values for each parameter of a fragment, in the parameter's shape."""
         return [view for _, view in self._pairs(fragment, self.values[fragment], buffers=False)]
 
     def _pairs(
         self, fragment: int, flat: torch.Tensor, *, buffers: bool = True
     ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Go through a fragment's tensors, each with its place in a flat one."""
+        """Yield each tensor of a fragment together with its view into the flat tensor."""
         offset = 0
         part = self.fragments[fragment]
         for tensor in part.tensors if buffers else part.parameters:
@@ -115,37 +118,37 @@ class GlobalParameters:
 
     @torch.no_grad()
     def share_rest(self, model: nn.Module) -> None:
-        """Before this member joins: let all have the same frozen parameters, and buffers such as masks."""
+        """Add frozen parameters and buffers such as masks to the shared state, before this replica joins."""
         averaged = {tensor for fragment in self.fragments for tensor in fragment.tensors}
         frozen = [local(p.detach()) for p in model.parameters() if p not in averaged]
-        # Each member counts the batches of its own.
+        # Each replica keeps its own BatchNorm batch count.
         buffers = [b for name, b in model.named_buffers() if not name.endswith("num_batches_tracked")]
         self._buffers = [(b, b.clone()) for b in buffers if b not in averaged]
         self._rest = frozen + [copy for _, copy in self._buffers]
 
     @torch.no_grad()
     def take_rest(self) -> None:
-        """After it has joined: take the buffers over; frozen parameters were received in place."""
+        """Copy the received buffers into the model after joining; frozen parameters arrive in place."""
         for buffer, copy in self._buffers:
             buffer.copy_(copy)
 
     @torch.no_grad()
     def copy_from_model(self) -> None:
-        """Make the model's parameters the global ones."""
+        """Set the global parameters to the model's parameters."""
         for p, flat in enumerate(self.values):
             for tensor, view in self._pairs(p, flat):
                 view.copy_(tensor)
 
     @torch.no_grad()
     def copy_to_model(self) -> None:
-        """Let the model hold the global parameters, perhaps for a while only."""
+        """Copy the global parameters into the model, possibly only temporarily."""
         for p, flat in enumerate(self.values):
             for tensor, view in self._pairs(p, flat):
                 tensor.copy_(view)
 
     @torch.no_grad()
     def adopt(self) -> None:
-        """Make the global parameters the model's: what this member had learnt is gone."""
+        """Reset the model to the global parameters, discarding this replica's local updates."""
         self._keep = 0.0
         for p, flat in enumerate(self.values):
             self._own[: flat.numel()] = flat
@@ -153,9 +156,9 @@ class GlobalParameters:
 
     @torch.no_grad()
     def take_buffers(self, fragment: int) -> None:
-        """Take the snapshot of a fragment's buffers, which a forward pass writes to.
+        """Take the snapshot of a fragment's buffers, which the forward pass modifies.
 
-        One that has overflowed becomes the global one again: it costs this member nothing that it has learnt.
+        A buffer that is not finite is reset to its global value, so the replica keeps its parameter updates.
         """
         begin = len(self.fragments[fragment].parameters)
         snapshots, values = self._pairs(fragment, self._own), self._pairs(fragment, self.values[fragment])
@@ -167,7 +170,7 @@ class GlobalParameters:
 
     @torch.no_grad()
     def merge(self, fragment: int) -> None:
-        """Move the model by what the last round has brought."""
+        """Apply the result of the last round to the model."""
         lost = self._lost[fragment]
         if self._keep:
             self._own[: len(lost)] += lost * self._keep
@@ -191,35 +194,37 @@ class GlobalParameters:
 
     @torch.no_grad()
     def subtract(self, fragment: int) -> bool:
-        """Turn the snapshot into what this member has learnt; say whether its parameters are finite."""
+        """Convert the snapshot into the pseudo-gradient, and return True if the parameters are finite."""
         values, lost = self.values[fragment], self._lost[fragment]
         own = self._own[: len(values)]
         own[: len(lost)] += lost
         if not self._averages:
             torch.sub(values, own, out=own)
-        # Faster than to look at each; nobody has learnt 1e30 of anything.
+        # Checking the sum is faster than checking each element, and no valid update is as large as 1e30.
         return bool(torch.isfinite(own[: self.trained(fragment).numel()].sum()))
 
     @torch.no_grad()
     def contribute(self, fragment: int, share: float) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return what this member adds to the sum over all, times `share`; to be reduced in place.
+        """Return this replica's contribution, scaled by `share`, to be all-reduced in place.
 
-        The second tensor is what it has learnt: if less is sent, it must say what.
+        The second tensor is the unscaled pseudo-gradient. A caller that sends less, as with quantization,
+        must overwrite it with the values that were sent.
         """
         size = self.values[fragment].numel()
         mean, own = self._mean[:size], self._own[:size]
         if share:
             torch.mul(own, share, out=mean)
-        else:  # it may hold infinities
+        else:  # multiplying by zero would turn infinities into NaN
             mean.zero_()
         return mean, own
 
     @torch.no_grad()
     def step(self, fragment: int, contributors: int, *, sent: bool = True, unchanged: bool = False) -> None:
-        """Step G by the sum that is there now, over `contributors`, and prepare this member's merge.
+        """Update G with the reduced sum divided by `contributors`, and prepare this replica's merge.
 
-        `sent`: this member had a part in it. `unchanged`: its parameters are as they were when the snapshot
-        was taken, and all that it had learnt is in the sum: then it holds the bits of G again.
+        `sent` means that this replica contributed to the sum. `unchanged` means that its parameters have not
+        changed since the snapshot and that the sum contains its whole update. In that case the merge makes
+        the model bitwise equal to G.
         """
         values = self.values[fragment]
         own, mean = self._own[: values.numel()], self._mean[: values.numel()]
@@ -243,12 +248,12 @@ class GlobalParameters:
 
     @torch.no_grad()
     def skip(self, fragment: int) -> None:
-        """Leave G as it is, since nobody has learnt anything; the merge changes nothing."""
+        """Leave G unchanged and make the merge a no-op, for a round in which no replica has an update."""
         self._own[: self.values[fragment].numel()].zero_()
         self._keep = 1.0
 
     def _unlearn(self, own: torch.Tensor, values: torch.Tensor, *, sent: bool) -> None:
-        """Turn what was sent, q, into q - G: with the new G added, it is the merge."""
+        """Convert the sent update q into q - G. Adding the new G then gives the merge term."""
         if not sent:
             torch.neg(values, out=own)
         elif self._averages:
@@ -259,7 +264,7 @@ class GlobalParameters:
     # -- healing and checkpoints ---------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, object]:
-        """Return the live outer state, equal on all members."""
+        """Return the live outer state, which is equal on all replicas."""
         return {
             "values": self.values,
             "optimizer": None if self.optimizer is None else self.optimizer.state_dict(),
@@ -267,14 +272,14 @@ class GlobalParameters:
         }
 
     def load_state_dict(self, state: Any) -> None:
-        """Take over an outer state, if it is one of such fragments; the model is not touched."""
+        """Load an outer state with matching fragment sizes, without changing the model."""
         values = state.get("values") if isinstance(state, dict) else None
         sizes = [v.numel() for v in self.values]
         if not isinstance(values, list) or [v.numel() for v in values] != sizes:
             raise FtkitError(
                 f"the outer state received does not have {len(sizes)} fragments of {sizes} elements"
             )
-        rest = state.get("rest", ())  # a checkpoint has none: the script saves the model
+        rest = state.get("rest", ())  # absent from checkpoints, since the script saves the model
         for mine, given in zip([*self.values, *self._rest], [*values, *rest], strict=False):
             if mine is not given:
                 mine.copy_(given)
@@ -283,10 +288,10 @@ class GlobalParameters:
 
 
 class Nesterov:
-    """SGD with Nesterov momentum, one rounding per operation: `b = mu b + D; G -= lr (D + mu b)`.
+    """SGD with Nesterov momentum and one rounding per operation: `b = mu b + D; G -= lr (D + mu b)`.
 
-    mu is n / (n + 3) in round n = 0, 1, … of a fragment, as in Nesterov's own method, and at most `momentum`.
-    The first rounds of a training all point one way, and would be counted again and again.
+    In round n = 0, 1, … of a fragment, mu is n / (n + 3), as in Nesterov's original method, and at most
+    `momentum`. The first updates of a run all point in the same direction, so full momentum would overshoot.
     """
 
     def __init__(self, parameters: GlobalParameters, *, lr: float = 0.7, momentum: float = 0.9) -> None:
@@ -298,23 +303,23 @@ class Nesterov:
 
     @torch.no_grad()
     def step(self, fragment: int, gradient: torch.Tensor) -> None:
-        """Step a fragment along a flat gradient, which is overwritten."""
+        """Update a fragment with a flat gradient, which is overwritten."""
         momentum = min(self.momentum, self._rounds[fragment] / (self._rounds[fragment] + 3))
         self._rounds[fragment] += 1
         flat = (self._values[fragment], self._moments[fragment], gradient)
         for begin in range(0, len(gradient), _SLICE):
-            value, moment, learnt = (t[begin : begin + _SLICE] for t in flat)
-            moment.mul_(momentum).add_(learnt)
-            value.sub_(learnt.add_(moment * momentum).mul_(self.lr))
+            value, moment, update = (t[begin : begin + _SLICE] for t in flat)
+            moment.mul_(momentum).add_(update)
+            value.sub_(update.add_(moment * momentum).mul_(self.lr))
 
     def state_dict(self) -> object:
-        """Return the live moments, and how many rounds are in them."""
+        """Return the live momentum buffers and the number of rounds of each fragment."""
         return {"moments": self._moments, "rounds": list(self._rounds)}
 
     def load_state_dict(self, state: object) -> None:
-        """Take over moments."""
+        """Load the momentum buffers and the round counts."""
         if not isinstance(state, dict) or len(state.get("moments", ())) != len(self._moments):
-            raise FtkitError("the state received for the outer optimizer is not one of SGD with momentum")
+            raise FtkitError("the received outer optimizer state does not match SGD with momentum")
         for mine, given in zip(self._moments, state["moments"], strict=True):
             if mine is not given:
                 mine.copy_(given)
@@ -322,7 +327,7 @@ class Nesterov:
 
 
 class GivenOptimizer:
-    """Any torch optimizer over the model's parameters, or one per fragment; it steps G in place of these."""
+    """The user's outer optimizer, or one per fragment, redirected from the model's parameters to G."""
 
     def __init__(
         self, parameters: GlobalParameters, given: torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
@@ -334,7 +339,7 @@ class GivenOptimizer:
                 f"{len(self._optimizers)} outer optimizers were given for {len(fragments)} fragments"
             )
         self._of = self._optimizers * (len(fragments) // len(self._optimizers))
-        """That of each fragment."""
+        """The optimizer of each fragment."""
         self._globals = [[torch.nn.Parameter(v) for v in parameters.views(p)] for p in range(len(fragments))]
         for p, (part, values) in enumerate(zip(fragments, self._globals, strict=True)):
             self._replace(part, values, self._of[p])
@@ -342,17 +347,18 @@ class GivenOptimizer:
         for optimizer in self._optimizers:
             if needs_closure(optimizer):
                 raise ConfigError(
-                    f"{type(optimizer).__name__} needs a closure: it cannot be an outer optimizer"
+                    f"{type(optimizer).__name__} needs a closure, so it cannot be an outer optimizer"
                 )
-            for group in optimizer.param_groups:  # what is left is not trained
+            for group in optimizer.param_groups:  # drop the parameters that are not trained
                 group["params"] = [p for p in group["params"] if id(p) in ours]
-            materialize_optimizer_state(optimizer)  # so that a joiner can receive it in place
+            materialize_optimizer_state(optimizer)  # so that a joining replica can receive it in place
 
     @staticmethod
     def _replace(part: Fragment, values: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> None:
-        """Give an optimizer the global values in place of a fragment's parameters.
+        """Replace a fragment's parameters in an optimizer with the global values.
 
-        What it knows of those, from a checkpoint that the script has loaded, it keeps.
+        The optimizer keeps its state for those parameters, which the script may have loaded from a
+        checkpoint.
         """
         for parameter, value in zip(part.parameters, values, strict=True):
             if parameter in optimizer.state:
@@ -366,7 +372,7 @@ class GivenOptimizer:
 
     @torch.no_grad()
     def step(self, fragment: int, gradient: torch.Tensor) -> None:
-        """Step a fragment; the parameters of the others have no gradient."""
+        """Update one fragment. The parameters of the other fragments have no gradient and are skipped."""
         offset = 0
         for value in self._globals[fragment]:
             value.grad = gradient[offset : offset + value.numel()].view(value.shape)
@@ -380,8 +386,8 @@ class GivenOptimizer:
         return [optimizer.state_dict() for optimizer in self._optimizers]
 
     def load_state_dict(self, state: Any) -> None:
-        """Take over their states."""
+        """Load the state of each optimizer."""
         if not isinstance(state, list) or len(state) != len(self._optimizers):
-            raise FtkitError("the state received for the outer optimizers does not fit those of this member")
+            raise FtkitError("the received state does not fit this replica's outer optimizers")
         for optimizer, given in zip(self._optimizers, state, strict=True):
             load_optimizer_state(optimizer, given)

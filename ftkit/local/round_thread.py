@@ -1,11 +1,11 @@
-"""The round thread of local training: quorums, heals and rounds happen here, while training goes on.
+"""The background thread of local training, which joins quorums, transfers state and runs rounds.
 
-It decides when a round begins, is repeated, or waits for a quorum. What a round consists of is handed in
-(`Round`); all that it asks of the other members goes through `Peers`, and all that it exchanges with the
-training thread through `Handover`.
+It decides when a round starts, is retried, or waits for a quorum. The caller supplies the work of a round
+(`Round`). The thread communicates with other replicas through `Peers`, and with the training thread through
+`Handover`.
 
-The round threads of one replica group do the same things in the same order. Whatever may look different to
-one of them, they agree on first (`Peers.in_group`).
+The round threads of one replica group perform the same operations in the same order. Before they act on
+anything that could differ between ranks, they agree on it (`Peers.in_group`).
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from ftkit.runtime.peers import Peers
 logger = logging.getLogger(__name__)
 
 PARTING_S = 10.0
-"""How long a member that is asked to leave looks for others to whom it can hand over what it has learnt.
+"""The number of seconds for which a leaving replica looks for peers that can receive its unsent updates.
 
-When it has found them, it waits for the end of their inner steps, and of its own, however long these are.
+Once it has found peers, it waits without a time limit for their current inner steps and its own.
 """
 
 Place = TypeVar("Place")
@@ -33,44 +33,44 @@ PlaceOf = TypeVar("PlaceOf", covariant=True)
 
 
 class Round(Protocol[PlaceOf]):
-    """What is done in a round; all of it on the round thread."""
+    """The operations that make up a round. All of them run on the round thread."""
 
     def ahead(self) -> int:
-        """Return how many inner steps this member has made since the last round."""
+        """Return the number of inner steps that this replica has taken since the last round."""
 
     def place(self, version: Version) -> PlaceOf:
-        """Return where the last round, or the last heal, has led: to this version."""
+        """Return the outcome of the last round or state transfer, which produced `version`."""
 
     def asks(self) -> bool:
-        """Say whether this member wants a round at once, having just joined."""
+        """Return True if this replica needs a round immediately after joining."""
 
     def copy(self) -> None:
         """Copy the snapshot."""
 
     def prepare(self, peers: Peers) -> None:
-        """Work on the copy, while training goes on."""
+        """Process the copied snapshot while training continues."""
 
     def meet(self, peers: Peers) -> None:
-        """Wait until all members have come to the round. Raises GroupError."""
+        """Wait until all replicas have arrived at the round. Raises GroupError."""
 
     def reduce(self, peers: Peers) -> None:
-        """Sum over the members what has been copied; may be repeated. Raises GroupError."""
+        """All-reduce the snapshot's update over the replicas. Can be retried. Raises GroupError."""
 
     def apply(self, *, unchanged: bool) -> None:
-        """Step the global parameters; `unchanged`: no inner step was made since the snapshot."""
+        """Update the global parameters. `unchanged` means that no inner step followed the snapshot."""
 
     def reckon(self) -> None:
-        """Hash what the round has changed, for the next vote; nobody waits for it."""
+        """Hash the values that the round changed, for comparison in the next round. No peer waits for it."""
 
     def load(self, state: object) -> None:
-        """Take over the global parameters of the others."""
+        """Load the global parameters received from the other replicas."""
 
     def joined(self) -> None:
-        """A quorum was joined, or is not: the state is not read or written from outside any more."""
+        """Record that a join has succeeded or failed, so the transport no longer accesses the state."""
 
 
 class RoundThread(Generic[Place]):
-    """The round thread; the training thread starts and closes it."""
+    """The background thread that runs rounds. The training thread starts and closes it."""
 
     def __init__(self, peers: Peers, round_: Round[Place], *, num_fragments: int = 1) -> None:
         self._peers = peers
@@ -81,30 +81,30 @@ class RoundThread(Generic[Place]):
         self.handover: Handover[Place] = Handover(agree, peers.wake)
         self._thread = threading.Thread(target=self._run, name="ftkit-rounds", daemon=True)
         self._closed = False
-        # What only the round thread looks at.
+        # Only the round thread accesses these fields.
         self._stage = State.RESTING
-        """GATHERING, or REDUCING from the copy on until the round is committed; whatever quorums do."""
+        """RESTING, GATHERING, or REDUCING from the copy until the commit. Quorum changes do not reset it."""
         self._request = Request(snapshot=False)
-        """The one that is being met."""
+        """The request that is being served."""
         self._healed = self._settled = False
-        """How the last quorum was joined."""
+        """Whether joining the last quorum loaded a peer's state, or applied a pending round."""
         self._is_new = True
-        """Whether this member has yet to begin to train."""
+        """Whether this replica has not started training yet."""
         self._handing_over = False
         self._asks = 0
-        """Rounds that this member wants at once."""
+        """The number of rounds that this replica needs immediately."""
 
     # -- the training thread -------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Join the job, and wait until that is done and this member healed."""
+        """Join the job, and wait until this replica is in a quorum and has the current state."""
         self._thread.start()
         while not self.handover.in_quorum:
             self.handover.wait()
             self.check()
 
     def check(self) -> None:
-        """Do what the round thread asks for; raise what has ended it, `Left` if this member is to leave."""
+        """Run the round thread's pending callback, and re-raise its exception (`Left` on a graceful exit)."""
         errand, self.handover.errand = self.handover.errand, None
         if errand is not None:
             errand()
@@ -113,23 +113,23 @@ class RoundThread(Generic[Place]):
             raise self.handover.error
 
     def close(self, *, finished: bool) -> None:
-        """End the thread; `finished`: training has come to its own end."""
+        """Stop the thread. `finished` means that training completed normally."""
         self._closed = True
         self._peers.wake()
         while self._thread.is_alive():
             self._peers.stop(finished=finished)
-            self._thread.join(0.1)  # it may just have been about to wait for something else
+            self._thread.join(0.1)  # retry, since the thread may have been about to start another wait
         self._peers.let_go_on()
 
     # -- what the manager calls in `join`, on the round thread -----------------------------------------
 
     def load(self, state: object) -> None:
-        """Receive the global parameters: a snapshot of before means nothing any more."""
+        """Load received global parameters, and discard any earlier snapshot."""
         self._round.load(state)
         self._healed, self._stage = True, State.RESTING
 
     def settle(self) -> bool:
-        """A vote that was in doubt has been won: apply the round; False when there is none."""
+        """Apply the pending round after learning that its vote succeeded. Return False if there is none."""
         if self._stage is not State.REDUCING:
             return False
         self._apply()
@@ -144,32 +144,32 @@ class RoundThread(Generic[Place]):
             self._join()
             while self._turn():
                 pass
-        except BaseException as error:  # handed to the training thread, `Left` too
+        except BaseException as error:  # re-raised on the training thread, including `Left`
             if not isinstance(error, FtkitError | SystemExit):
                 logger.exception("the round thread has failed")
             self._end(error)
 
     def _end(self, error: BaseException) -> None:
-        """Let the training thread end, too; who leaves in order does so in one inner step on all ranks."""
+        """Pass `error` to the training thread. A graceful exit happens in the same step on all ranks."""
         try:
             self.handover.tell(
                 self.handover.ended, error, at_once=not isinstance(error, Left | AlreadyFinished)
             )
-        except (FtkitError, SystemExit):  # another rank has gone already
+        except (FtkitError, SystemExit):  # another rank has already exited
             self.handover.tell(self.handover.ended, error, at_once=True)
 
     def _turn(self) -> bool:
-        """Do what is next, when there is something; False at the end of training."""
+        """Wait for the next piece of work and do it. Return False when training has ended."""
         self._peers.rest(self._has_reason)
         idle = self._stage is State.RESTING and not self.handover.requested
-        if self._parts():
-            self._peers.end_quorum("a member hands over what it has learnt, and leaves")
+        if self._must_hand_over():
+            self._peers.end_quorum("a replica is sending its last updates before it leaves")
         elif idle and (self._peers.can_move_on() or self._peers.must_leave()):
-            self._peers.end_quorum("somebody joins or leaves between two rounds")
+            self._peers.end_quorum("a replica joins or leaves between two rounds")
         closed, over, idle = map(
             bool, self._peers.in_group([self._closed, self._peers.is_over(), idle], comes_late=True)
         )
-        if closed:  # on the other ranks, too, at the end of the same inner step
+        if closed:  # the other ranks close at the end of the same inner step
             return False
         if over:
             self._leave_quorum()
@@ -178,29 +178,30 @@ class RoundThread(Generic[Place]):
             self._attempt()
         return True
 
-    def _parts(self) -> bool:
+    def _must_hand_over(self) -> bool:
         return not self._handing_over and self._peers.is_leaving()
 
     def _has_reason(self) -> bool:
         under_way = self._stage is not State.RESTING or self.handover.requested
         may_go = self._peers.can_move_on() or self._peers.must_leave()
-        return under_way or self._closed or self._parts() or may_go
+        return under_way or self._closed or self._must_hand_over() or may_go
 
     def _leave_quorum(self) -> None:
-        """Let training go on while the next quorum forms, and hear whether this member is to leave."""
+        """Let training continue while the next quorum forms, and check whether this replica must leave."""
         self._request = self._request._replace(held=self._request.held and self._request.firmly)
         self.handover.tell(self.handover.left)
         if not self._handing_over and self._peers.in_group([self._peers.is_leaving()])[0]:
             self._handing_over, self._asks = True, self._num_fragments
 
     def _join(self) -> None:
-        """Be in a quorum, and greet its members: how far they are, and how many rounds are wanted at once."""
+        """Join a quorum, and exchange the replicas' inner step counts and requests for immediate rounds."""
         while True:
             if self._handing_over:
                 self._peers.leave_within(PARTING_S)
             try:
                 self._peers.join()
-                self._round.joined()  # the training thread may want the state, and is asked for its own next
+                # unlock the state first: the training thread may be waiting for it, and is needed next
+                self._round.joined()
                 self._share_inner_state()
                 asks = max(self._asks, int(self._round.asks()))
                 ahead, wanted = self._peers.greet([self._round.ahead(), asks])
@@ -208,7 +209,7 @@ class RoundThread(Generic[Place]):
                     self._peers.leave_within(math.inf)
                 break
             except GroupError as error:
-                logger.debug("a quorum was over before its members had greeted: %s", error)
+                logger.debug("a quorum ended before its replicas had exchanged their progress: %s", error)
             finally:
                 self._round.joined()
         received, committed = map(bool, self._peers.in_group([self._healed, self._settled]))
@@ -223,14 +224,14 @@ class RoundThread(Generic[Place]):
         )
 
     def _share_inner_state(self) -> None:
-        """Give who is new what the scripts keep; at the start of a job all have the same."""
+        """Send the script's own state to new replicas. At the start of a job, all replicas already agree."""
         new, trains = self._is_new and self._healed, bool(self._round.ahead() or self._peers.version.step > 0)
         self._peers.share_inner_state(
             lambda errand: self.handover.tell(self.handover.asked, errand), new=new, old=trains and not new
         )
 
     def _attempt(self) -> None:
-        """Make one attempt at a round; it is repeated when that fails."""
+        """Make one attempt at a round. The main loop retries a failed round."""
         if self._stage is State.RESTING:
             self._begin()
         try:
@@ -238,18 +239,18 @@ class RoundThread(Generic[Place]):
             if self._stage is State.GATHERING:
                 self._wait_for_snapshot()
         except GroupError as error:
-            logger.info("a round will be repeated: %s", error)
+            logger.info("the round failed and will be retried: %s", error)
             return
         if self._handing_over and self._asks <= 1:
             self._peers.leave_within(0.0)
         self._peers.start_round()
         try:
-            if self._closed:  # the others make it without this member
-                self._peers.end_quorum("training has ended at a member")
+            if self._closed:  # the other replicas run the round without this one
+                self._peers.end_quorum("training has ended on a replica")
             else:
                 self._round.reduce(self._peers)
         except GroupError as error:
-            logger.info("a round will be repeated: %s", error)
+            logger.info("the round failed and will be retried: %s", error)
         if not self._peers.vote():
             return
         self._apply()
@@ -258,7 +259,7 @@ class RoundThread(Generic[Place]):
         self._round.reckon()
 
     def _begin(self) -> None:
-        """Meet the training thread's request."""
+        """Start serving the training thread's request."""
         self._request = self.handover.take_request()
         if self._request.snapshot:
             self._copy()
@@ -266,12 +267,12 @@ class RoundThread(Generic[Place]):
             self._stage = State.GATHERING
 
     def _wait_for_snapshot(self) -> None:
-        """Have the training thread offer a snapshot at the end of its inner step."""
+        """Ask the training thread for a snapshot at the end of its inner step, and wait for it."""
         self.handover.tell(self.handover.gathered)
         self._peers.wait(lambda: self.handover.requested or self._closed)
         if not self.handover.requested:
-            self._peers.end_quorum("training has ended at a member")
-            raise GroupError("training has ended here")
+            self._peers.end_quorum("training has ended on a replica")
+            raise GroupError("training has ended on this replica")
         self._request = self.handover.take_request()
         self._copy()
 

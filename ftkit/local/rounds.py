@@ -1,7 +1,7 @@
-"""What a round of DiLoCo consists of: all of it happens on the round thread, beside training.
+"""The work of one DiLoCo round, which runs on the round thread concurrently with training.
 
-The training thread gives a weight with the snapshot, merges afterwards, and reads the global parameters; a
-lock keeps it from reading them while they change.
+The training thread supplies a weight with the snapshot, merges the result afterwards, and reads the global
+parameters. A lock prevents it from reading them while they change.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ from ftkit.runtime.peers import Peers
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the last round has led: what the training thread goes by, alike on all ranks of a group."""
+    """The outcome of the last round as the training thread sees it, equal on all ranks of a group."""
 
     number: int
-    """Rounds that have been committed."""
+    """The number of committed rounds."""
     version: Version
-    """The name of the global parameters: the quorum in which they were agreed on, and `number`."""
+    """The version of the global parameters: the id of the quorum that committed them, and `number`."""
     members: tuple[str, ...]
-    """Who took part, in the order of their ranks; empty when this member has received the result."""
+    """The participating replicas in rank order; empty if this replica received the state from a peer."""
     inner_steps: int
-    """Inner steps that the schedule has counted until then."""
+    """The number of inner steps that the schedule has counted up to this round."""
     scheduled: bool
-    """Whether the last one was of the schedule, for some member at least."""
+    """Whether the round was due according to the schedule on at least one replica."""
     asked_for: bool
-    """Whether all members had asked for it (`sync`)."""
+    """Whether all replicas had requested the round by calling `sync`."""
     sound: bool
-    """Whether this member's parameters were finite."""
+    """Whether this replica's parameters were finite."""
     dealt: Dealt
 
 
 class FragmentRound:
-    """The averaging of one fragment after the other; see `ftkit.local.round_thread.Round`."""
+    """An implementation of `ftkit.local.round_thread.Round` that averages one fragment per round."""
 
     def __init__(
         self,
@@ -58,59 +58,59 @@ class FragmentRound:
         bucket: int,
         codec: Codec | None,
     ) -> None:
-        """`bucket` elements travel at a time."""
+        """Set up the rounds. `bucket` is the number of elements in each all-reduce."""
         self._global = values
         self._schedule = schedule
         self._dealer = dealer
         self._bucket = bucket
         self._codec = codec
         self.since = 0
-        """Inner steps since the last round that was merged; counted by the training thread."""
+        """The number of inner steps since the last merged round, counted by the training thread."""
         self.merged = 0
-        """Rounds that are in the model; counted by the training thread, too."""
+        """The number of rounds merged into the model, counted by the training thread."""
         self.number = 0
-        """Rounds that have been committed; the same on all members, and L5: it names the next fragment."""
+        """The number of committed rounds. It is equal on all replicas and selects the next fragment (L5)."""
         self.inner_steps = 0
-        """Inner steps that the schedule has counted until then."""
+        """The number of inner steps that the schedule has counted up to the last committed round."""
         self.schedules: dict[str, Any] = {}
-        """How the schedules of learning rates were at an earlier one; kept by the training thread."""
+        """The learning rate schedulers' state at an earlier round, saved by the training thread."""
         self.weight = 0
-        """What this member's snapshot weighs: the work that is in it."""
+        """The weight of this replica's snapshot, which is the number of samples or steps in it."""
         self.scheduled = False
-        """Whether the round is one of the schedule, for some member at least."""
+        """Whether the round is due according to the schedule on at least one replica."""
         self.asked_for = False
-        """Whether all members have asked for it (`sync`)."""
+        """Whether all replicas have requested the round by calling `sync`."""
         self.stream: list[int] = [0, 0]
-        """What this member read when the round was asked for, in numbers; see `Dealer.words`."""
+        """The data stream that this replica was reading at the request, encoded by `Dealer.words`."""
         self.sound = True
-        """Whether this member's parameters are finite."""
+        """Whether this replica's parameters are finite."""
         self._deals = False
         self._total = 0.0
         self._members: tuple[str, ...] = ()
         self._reports: dict[str, Report] = {}
         self._digest = 0
-        """Of what the last round has changed; equal on all members (L3)."""
+        """The hash of the values that the last round changed, equal on all replicas (invariant L3)."""
         self._differed = False
         self._lock = threading.Lock()
         self._open = False
-        """Whether the state may be read, or written, by the transport."""
+        """Whether the transport may currently read or write the state."""
 
     @property
     def fragment(self) -> int:
-        """The fragment of the next round."""
+        """The index of the fragment that the next round averages."""
         return self._schedule.fragment(self.number)
 
     def place(self, version: Version) -> Place:
-        """Return where the last round, or the last heal, has led."""
+        """Return the outcome of the last round or state transfer."""
         flags = self.scheduled, self.asked_for, self.sound
         return Place(self.number, version, self._members, self.inner_steps, *flags, self._dealer.dealt)
 
     def ahead(self) -> int:
-        """Return this member's inner steps since the last round: none while it has yet to merge that."""
+        """Return the number of inner steps since the last round, or 0 if that round is not merged yet."""
         return 0 if self.scheduled and self.merged < self.number else self.since
 
     def asks(self) -> bool:
-        """Say whether this member wants a round at once: samples are dealt in rounds."""
+        """Return True if this replica needs a round immediately, because rounds assign the samples."""
         return self._dealer.asks()
 
     # -- the round -----------------------------------------------------------------------------------
@@ -120,12 +120,12 @@ class FragmentRound:
         self._global.take(self.fragment)
 
     def prepare(self, peers: Peers) -> None:
-        """Turn the snapshot into what this member has learnt."""
+        """Convert the snapshot into this replica's pseudo-gradient."""
         broken = not self._global.subtract(self.fragment)
         self.sound = not peers.in_group([broken])[0]
 
     def meet(self, peers: Peers) -> None:
-        """Wait until all members have come to the round; they must agree on what came of the last one."""
+        """Wait until all replicas have arrived, and check that they agree on the last round's result."""
         mine = self._digest
         words = [
             self.scheduled,
@@ -141,47 +141,48 @@ class FragmentRound:
             return
         if self._differed:
             raise FtkitError(
-                "the global parameters of this member differ from those of the others, again after it has "
-                "received theirs: its memory or its processor may be broken"
+                "this replica's global parameters diverged from its peers' again after it had received "
+                "their state; its memory or processor may be faulty"
             )
         self._differed = True
-        peers.heal("the global parameters of this member differ from those of the others")
+        peers.heal("this replica's global parameters diverged from its peers'")
 
     def reduce(self, peers: Peers) -> None:
-        """Sum over the members what each has learnt."""
+        """All-reduce the weighted pseudo-gradients of the replicas."""
         weight = self.weight if self.sound else 0
         self._total, self._members = peers.total(weight), peers.members()
         if self._deals:
             self._reports = self._exchange(peers, self._dealer.report())
-        if self._total:  # else nobody has learnt anything since the last round
+        if self._total:  # otherwise no replica has trained since the last round
             self._sum(peers, weight * len(self._members) / self._total)
 
     def _sum(self, peers: Peers, share: float) -> None:
-        """Sum what the members contribute, bucket by bucket."""
+        """All-reduce the replicas' contributions, bucket by bucket."""
         mean, own = self._global.contribute(self.fragment, share)
         if self._codec is None or len(self._members) == 1:
             peers.reduce(torch.split(mean, self._bucket))
             return
         trained = len(self._global.trained(self.fragment))
-        if trained < len(mean):  # buffers are few, and may be so large that parameters beside them are lost
+        # Buffers are not quantized: they are few, and their large values would drown out the parameters.
+        if trained < len(mean):
             peers.reduce([mean[trained:]])
         parts = torch.split(mean[:trained], self._bucket)
         if share == 0.0:
             peers.reduce(parts, self._codec)
         else:
-            sent = torch.empty_like(own[:trained])  # apart: if this fails, the same is sent again
+            sent = torch.empty_like(own[:trained])  # a separate tensor, so that a retry sends the same values
             peers.reduce(parts, self._codec, torch.split(sent, self._bucket))
             torch.div(sent, share, out=own[:trained])
 
     def _exchange(self, peers: Peers, report: Report) -> dict[str, Report]:
-        """Tell all members what has become of this one's samples, and hear the same of theirs."""
+        """Exchange reports about the assigned samples with all replicas."""
         numbers = torch.zeros(len(self._members), len(report), dtype=torch.int64)
         numbers[self._members.index(peers.name)] = torch.tensor(report)
         peers.reduce([numbers])
         return {name: Report(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
 
     def apply(self, *, unchanged: bool) -> None:
-        """Step the global parameters by the sum, and prepare the merge."""
+        """Update the global parameters with the reduced sum, and prepare the merge."""
         p = self.fragment
         with self._lock:
             if self._total:
@@ -197,29 +198,31 @@ class FragmentRound:
             self.number += 1
 
     def reckon(self) -> None:
-        """Digest what the last round has changed, for the next one to compare."""
+        """Hash the values that the last round changed, so that the next round can compare them."""
         values = self._global.values[self._schedule.fragment(self.number - 1)]
         self._digest = xxhash.xxh3_64_intdigest(values.numpy().data) >> 1
 
     # -- the state that members share ------------------------------------------------------------------
 
     def save(self) -> object:
-        """Return the live state, for others or to be received in place; `joined` says that this is over."""
+        """Return the live state, to be sent or received in place. It stays locked until `joined`."""
         if not self._open:
             self._lock.acquire()
             self._open = True
         return self._state()
 
     def joined(self) -> None:
-        """The manager has joined a quorum, or failed to: the state is not read or written any more."""
+        """Unlock the state after the manager has joined a quorum or failed to join one."""
         if self._open:
             self._open = False
             self._lock.release()
 
     def load(self, state: object) -> None:
-        """Take over the state of the others."""
+        """Load the state received from the other replicas."""
         if not isinstance(state, dict) or "outer" not in state:
-            raise FtkitError("the state received for local training is none: do all replicas train locally?")
+            raise FtkitError(
+                "the received state has no local training state; all replicas must use LocalSGD or DiLoCo"
+            )
         self._global.load_state_dict(state["outer"])
         self._members = ()
         self.number, self.inner_steps = int(state["number"]), int(state["inner_steps"])
@@ -238,6 +241,6 @@ class FragmentRound:
 
     @contextmanager
     def still(self) -> Iterator[dict[str, Any]]:
-        """Let the training thread read the state while it does not change."""
+        """Lock the state against changes, and yield it to the training thread."""
         with self._lock, torch.no_grad():
             yield self._state()

@@ -1,1 +1,1 @@
-"""What a trainer does around its step: the vote, healing, progress; all its threads live here."""
+"""The trainer-side runtime: commit votes, state recovery, progress reports and their background threads."""

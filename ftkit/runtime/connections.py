@@ -1,8 +1,8 @@
-"""What connects the members of one quorum: the votes, and the gradients' process group.
+"""The connections between the members of a quorum: a vote channel and a process group for gradients.
 
-They are made together, aborted together, and live as long as the quorum. The members of the quorum that
-follows can be met while this one goes on. Only what the ranks of one group tell each other outlives a quorum:
-they go from phase to phase together, whatever becomes of it.
+Both are created together, aborted together, and last as long as the quorum. The rendezvous for the next
+quorum can run while the current quorum is still training. Only the channel between the ranks of one replica
+group outlives a quorum, because those ranks change phase together whatever happens to the quorum.
 """
 
 from __future__ import annotations
@@ -31,41 +31,41 @@ from transport.state.boxes import Box
 from transport.threadpool import Task, ThreadPool
 
 _FORMS_S = 1.0
-"""How long an abort waits at most for a group that is still forming to give up."""
+"""The maximum number of seconds that an abort waits for a process group to stop forming."""
 
 _SOURCE = re.compile(r"\[/[^\]]*\.(cc|cpp|h):\d+\] ")
 LAST_WORK_S = 5.0
-"""How long what has been aborted may take to end; it takes milliseconds."""
+"""The maximum number of seconds to wait for aborted work to finish. It normally takes milliseconds."""
 
 
 class Connections:
-    """All that connects a rank with its peers."""
+    """All connections between one rank and its peers."""
 
     def __init__(self, settings: Settings, data: ProcessGroup, boxes: Callable[[], list[Box]] = list) -> None:
-        """Hold `data` for the gradients, and a ballot box for the votes.
+        """Keep the process group `data` for gradients, and create a `BallotBox` for votes.
 
-        `boxes` says which part of the model lies on this rank.
+        `boxes` returns the slices of the model that this rank holds.
         """
         self._boxes = boxes
         self.shares: Shares | None = None
-        """Who holds what, in a quorum whose groups divide the model in different ways."""
+        """The slices that each rank holds, if the quorum's replica groups shard the model differently."""
         self._settings = settings
         self.data = data
         self.votes = self._box(settings.collective_timeout)
         self.group_votes: BallotBox | None = None
-        """The other ranks of this group, from `connect_group` to the end."""
+        """The channel to the other ranks of this group, open from `connect_group` until `close`."""
         self.pool = ThreadPool()
-        """Threads for what is done beside the training thread."""
+        """The threads for background work."""
         self._forming: Task | None = None
         self._form_error: Exception | None = None
         self._ahead: dict[int, BallotBox] = {}
-        """The votes of quorums whose members are met while another one goes on."""
+        """The vote channels of upcoming quorums, whose rendezvous runs during the current quorum."""
         self._newest_met = 0
-        """The newest of them whose members have all come."""
+        """The id of the newest upcoming quorum whose members have all connected."""
         self._previous: BallotBox | None = None
-        """The votes of a quorum before, in which somebody may still read the last one."""
+        """The previous quorum's vote channel, from which a peer may still be reading the last vote."""
         self._meetings: list[Task] = []
-        """Of quorums that are met beside the running one; there may be several, if one replaces another."""
+        """The background rendezvous tasks. There can be several if one upcoming quorum replaces another."""
         self._lock = threading.Lock()
         self._aborted: str | None = "not configured yet"
 
@@ -76,7 +76,7 @@ class Connections:
     # -- the ranks of this group -----------------------------------------------------------------------
 
     def connect_group(self, store: str) -> None:
-        """Meet the other ranks of this group at their store, once and for all; GroupError after `timeout`."""
+        """Connect to this group's other ranks through `store`, once. Raises GroupError after `timeout`."""
         settings = self._settings
         if settings.group_world_size == 1 or self.group_votes is not None:
             return
@@ -85,34 +85,34 @@ class Connections:
         self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=settings.timeout)
 
     def agree(self, words: list[int], *, timeout_s: float | None = None) -> list[int]:
-        """Return the greatest of each number over the ranks of this group; GroupError if one has ended."""
+        """Return the elementwise maximum over this group's ranks. Raises GroupError if a rank has exited."""
         return words if self.group_votes is None else self.group_votes.highest(words, timeout_s=timeout_s)
 
     def total_in_group(self, values: list[float]) -> list[float]:
-        """Return the sum of each number over the ranks of this group, unless it is one over all already."""
+        """Return the elementwise sum over this group's ranks, unless the values already include all ranks."""
         if self.group_votes is None or self.shares is not None:
             return values
         return self.group_votes.totals(values)
 
     def gather(self, word: int) -> list[int]:
-        """Return what each rank of this group says, a number that is not negative; raises like `agree`."""
+        """All-gather a non-negative integer over this group's ranks. Raises like `agree`."""
         return [word] if self.group_votes is None else told_by_each(self.group_votes, word)
 
     # -- the members of a quorum -----------------------------------------------------------------------
 
     def allow_meeting(self) -> None:
-        """Allow the next `meet`; an `abort` from here on also stops one that is on its way."""
+        """Allow the next `meet`. From now on, `abort` also cancels a `meet` that has not started yet."""
         with self._lock:
             self._aborted = None
 
     def meet(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Connect to the members of a quorum for their votes, unless that has been done ahead.
+        """Connect the vote channel to a quorum's members, unless `meet_ahead` has already done so.
 
         Raises:
-            Aborted: `abort` was called meanwhile.
+            Aborted: `abort` was called in the meantime.
             GroupError: the rendezvous failed or took longer than `rendezvous_timeout`.
         """
-        with self._lock:  # an abort comes before this, or ends the new votes
+        with self._lock:  # an abort either happens before this block or aborts the new channel
             self._check()
             ahead = self._ahead.pop(quorum.id, None)
             self.close_previous()
@@ -121,15 +121,15 @@ class Connections:
         if ahead is None:
             self._configure(self.votes, quorum, records)
             if quorum.after:
-                self.votes.highest([0])  # as those do who meet it ahead
+                self.votes.highest([0])  # match the barrier in `meet_ahead`
         elif self._newest_met < quorum.id:
-            raise GroupError("its members have not met")
+            raise GroupError("the members of the quorum did not all connect")
         self.drop_ahead("another quorum was entered")
         self._note_shares(self._place(quorum, records)[0])
         self._check()
 
     def _place(self, quorum: Quorum, records: Mapping[str, Record]) -> tuple[Plane, str, str]:
-        """Return who meets this rank, at which store, and under which name."""
+        """Return this rank's cross-replica group, the store address and the key prefix of the rendezvous."""
         plane = plane_of(quorum, records, self._settings.replica_id, self._settings.group_rank)
         store = records[quorum.seats[0].replica_id].rendezvous
         return plane, store, f"{self._settings.job}/{quorum.id}/{plane.name}"
@@ -141,56 +141,56 @@ class Connections:
         votes.configure(store, f"{name}/votes", plane.rank, plane.size, timeout_s=limit, word=word)
 
     def _note_shares(self, plane: Plane) -> None:
-        """Hear who holds what, where that differs from group to group."""
+        """Read which slices each rank holds, if the replica groups shard the model differently."""
         self.shares = None
         if plane.groups:
             try:
                 boxes = [msgspec.msgpack.decode(word, type=list[Box]) for word in self.votes.words]
                 self.shares = Shares(plane, boxes)
             except msgspec.MsgspecError as error:
-                raise GroupError(f"a member does not say what it holds: {error}") from error
+                raise GroupError(f"a replica sent an invalid description of its shards: {error}") from error
 
     @property
     def speaks(self) -> bool:
-        """Whether this rank speaks for its group, where one of each is enough."""
+        """Whether this rank represents its replica group in operations that need one rank per group."""
         return self.shares is None or self.shares.plane.speaks
 
     def add_up(self, word: int) -> int:
-        """Return the sum over this group, modulo `WRAP` and never 0; all ranks of all groups ask together."""
-        assert self.shares is not None, "else no rank of another group would ask"
+        """Return the sum over this group modulo `WRAP`, never 0. All ranks of all groups must call this."""
+        assert self.shares is not None, "only groups that shard differently call this"
         plane, words = self.shares.plane, told_by_each(self.votes, word)
         return sum(words[place] for place in plane.groups[plane.group]) % WRAP or 1
 
     def meet_ahead(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Connect to the members of a quorum while another one goes on; GroupError if not all have come."""
+        """Connect to an upcoming quorum during the current one. Raises GroupError if a member is missing."""
         votes = self._box(self._settings.collective_timeout)
         with self._lock:
             self._ahead[quorum.id] = votes
         self._configure(votes, quorum, records)
-        votes.highest([0])  # all have come
+        votes.highest([0])  # a barrier
         self._newest_met = max(self._newest_met, quorum.id)
 
     def beside(self, work: Callable[[], None]) -> None:
-        """Begin to meet a quorum beside the running one; `close` waits for the end of it.
+        """Run the rendezvous for an upcoming quorum in the background. `close` waits for it.
 
-        A thread that is still in torch's own code when the process ends would end that with an error.
+        A thread that is still inside torch's native code at exit would crash the process.
         """
         under_way = [task for task in self._meetings if not task.wait(0)]
         self._meetings = [*under_way, self.pool.start(work, "ftkit-meet")]
 
     def is_ready(self, quorum_id: int) -> bool:
-        """Say whether the members of a quorum have been met, and are still there."""
+        """Return True if all members of an upcoming quorum have connected and are still connected."""
         votes = self._ahead.get(quorum_id)
         return votes is not None and votes.configured and self._newest_met >= quorum_id
 
     def abort_ahead(self, quorum_id: int, why: str) -> None:
-        """A quorum is over before it was entered; any thread."""
+        """Abort a quorum that ended before this rank entered it. Safe on any thread."""
         votes = self._ahead.get(quorum_id)
         if votes is not None:
             votes.abort(why)
 
     def drop_ahead(self, why: str) -> None:
-        """Give up the quorums that were to follow."""
+        """Abort and close the channels of all upcoming quorums."""
         with self._lock:
             dropped, self._ahead = self._ahead, {}
         for votes in dropped.values():
@@ -198,20 +198,20 @@ class Connections:
             votes.close()
 
     def close_previous(self) -> None:
-        """All members have come to the quorum that was met ahead: nobody reads the last vote before it."""
+        """Close the previous quorum's vote channel. Call this once all members are in the new quorum."""
         before, self._previous = self._previous, None
         if before is not None:
             before.close()
 
     def form(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Form the gradients' group in the background: the first gradient will wait for it."""
+        """Form the process group for gradients in the background. The first all-reduce waits for it."""
         plane, store, name = self._place(quorum, records)
         limit = self._settings.rendezvous_timeout
 
         def work() -> None:
             try:
                 self.data.configure(store, f"{name}/data", plane.rank, plane.size, timeout_s=limit)
-            except Exception as error:  # raised when the first gradient comes
+            except Exception as error:  # re-raised by the first all-reduce
                 self._form_error = error
 
         self._wait_formed()
@@ -231,20 +231,21 @@ class Connections:
         *,
         is_bucket: bool = False,
     ) -> Work:
-        """Start to sum a tensor over the members, in place; waits for the group if that is still forming.
+        """Start an in-place all-reduce of a tensor, after waiting for the process group to form.
 
-        With a `codec` it travels as small integers, and `sent` is told which values these stand for. `parts`
-        are what it holds of the model's tensors, for groups that divide these in different ways.
+        With a `codec`, the tensor is sent quantized, and `sent` receives the dequantized values. `parts`
+        describes the model slices in the tensor, for replica groups that shard the model differently.
         """
         data = self.formed()
         if self.shares is not None and parts:
             return RecutWork(data, tensor, self.shares, parts)
-        if is_bucket and codec is None and is_small(tensor, data):  # others may be asked for a future
+        # the callers of other reductions may need a future
+        if is_bucket and codec is None and is_small(tensor, data):
             return DirectWork(data, tensor)
         return data.allreduce(tensor) if codec is None else QuantizedWork(data, tensor, codec, sent)
 
     def formed(self) -> ProcessGroup:
-        """Return the gradients' group; waits while it is forming, and raises why it could not be formed."""
+        """Wait for the process group to form and return it, or raise the error that prevented it."""
         self._wait_formed()
         if self._form_error is not None:
             raise self._form_error
@@ -255,31 +256,31 @@ class Connections:
             raise Aborted(self._aborted)
 
     def is_missed_before(self) -> bool:
-        """Say whether a member asks something in the quorum before, while this one waits for it in the next.
+        """Return True if a peer is waiting in the previous quorum while this rank waits in the new one.
 
-        Then it is let go, too. Any thread.
+        In that case, abort the previous vote channel to release the peer. Safe on any thread.
         """
         before = self._previous
         if before is None or not before.is_missed(1):
             return False
-        before.abort("the others are in the next quorum")
+        before.abort("the other replicas are in the next quorum")
         return True
 
     def abort(self, why: str) -> None:
-        """End all work in flight; returns when nothing can write into a tensor any more. Any thread."""
+        """Abort all work in flight, and return once nothing can write to a tensor. Safe on any thread."""
         with self._lock:
             self._aborted = self._aborted or why
         self.votes.abort(why)
         forming, until = self._forming, time.monotonic() + _FORMS_S
         self.data.abort(why)
         while forming is not None and not forming.wait(0.005) and time.monotonic() < until:
-            self.data.abort(why)  # the group may not have begun to form when it was aborted
+            self.data.abort(why)  # the first abort may have come before the group started to form
         for quorum_id in tuple(self._ahead):
             self.abort_ahead(quorum_id, why)
 
     def close(self) -> None:
-        """Give everything back."""
-        self.drop_ahead("the rank ends")
+        """Close all connections and stop the background threads."""
+        self.drop_ahead("the rank is shutting down")
         self.close_previous()
         self.votes.close()
         self.data.close()
@@ -292,12 +293,12 @@ class Connections:
 
 
 def told_by_each(votes: BallotBox, number: int) -> list[int]:
-    """Return the number, not negative, that each voter says, in the order of their ranks."""
+    """All-gather a non-negative integer from each voter, and return the integers in rank order."""
     return votes.highest([number * (rank == votes.rank) for rank in range(votes.size)])
 
 
 def first_line(error: BaseException) -> str:
-    """Return the first line of an error's text, without what torch adds: source lines, advice, C++ stacks."""
+    """Return the first line of an error message, without torch's source locations, advice and C++ stack."""
     lines = str(error).strip().splitlines()
     if not lines:
         return type(error).__name__

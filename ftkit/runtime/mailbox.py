@@ -1,6 +1,7 @@
-"""What the keeper has told this rank: written by its reader thread, read by the training thread.
+"""Store the messages that this rank has received from the keeper, the sidecar process that talks to etcd.
 
-It keeps the newest of each kind; it decides nothing.
+The keeper client's reader thread writes them, and the training thread reads them. The mailbox keeps the
+newest message of each kind and makes no decisions.
 """
 
 from __future__ import annotations
@@ -17,43 +18,43 @@ from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
 
 QUIET_S = 1.5
-"""The keeper says something twice a second: after such a silence this process may have stood still."""
+"""The seconds of silence after which this process may have been suspended. Heartbeats come twice a second."""
 OLD_S = 0.25
-"""Then what it hears for so long may have been said before."""
+"""The number of seconds after such a silence during which incoming messages may be stale."""
 
 
 class Mailbox:
     """The mailbox between the keeper's reader thread and the training thread."""
 
     def __init__(self) -> None:
-        # Set by whom they concern, and called at once, on the reader thread.
+        # The interested components set these callbacks, which run immediately on the reader thread.
         self.on_abort: Callable[[ev.AbortWork], None] = lambda message: None
         self.on_leave: Callable[[str], None] = lambda why: None
         self.on_offer: Callable[[ev.Offer], bool] = lambda offer: False
-        """Says whether it has taken the offer."""
+        """A callback that returns True if it has consumed the offered quorum."""
         self._changed = threading.Condition()
         self.offer: ev.Offer | None = None
         self.offered = 0
-        """The newest quorum that was offered to this rank, taken or not."""
+        """The id of the newest quorum that was offered to this rank, whether or not it was accepted."""
         self.welcome: msg.Welcome | None = None
         self.fatal: BaseException | None = None
-        """Why this rank is to end."""
+        """The error with which this rank must exit."""
         self.untold_since: float | None = None
-        """Since when that has been known here (monotonic clock), but not to the training thread."""
-        self.waiting = "the keeper has yet to join the job"
+        """The monotonic time at which `fatal` was set, until the training thread has seen the error."""
+        self.waiting = "the keeper has not joined the job yet"
         self.leave: str | None = None
         self._suspects: dict[int, tuple[tuple[str, ...], float]] = {}
-        """Of the newest quorums, whose keys have vanished, and since when."""
+        """For each recent quorum, the members whose etcd keys have disappeared, and since when."""
         self.gone = False
         self._last_word = time.monotonic()
-        """When etcd was heard last, by this or any earlier keeper."""
+        """The time of the last response from etcd, to this keeper or an earlier one."""
         self._heartbeat = math.inf
-        """When the keeper was heard last; infinite while that is not known, and not to be waited for."""
+        """The time of the keeper's last heartbeat; infinite if it is unknown and must not be waited for."""
         self._awake_since = -math.inf
-        """When the keeper was heard again after a silence."""
+        """The time of the first heartbeat after the last silence."""
 
     def deliver(self, message: msg.ToRank) -> None:
-        """Take one message from the keeper."""
+        """Store one message from the keeper, and run its callback."""
         with self._changed:
             if isinstance(message, ev.Offer):
                 self.offer, self.offered = message, max(self.offered, message.quorum.id)
@@ -90,7 +91,7 @@ class Mailbox:
             self.on_leave(message.what)
 
     def fail(self, error: Exception) -> None:
-        """The keeper is lost and cannot be brought back."""
+        """Record that the keeper is lost and cannot be restarted."""
         with self._changed:
             self._end(KeeperError(str(error)))
             self._changed.notify_all()
@@ -100,42 +101,42 @@ class Mailbox:
             self.fatal, self.untold_since = error, time.monotonic()
 
     def check(self) -> None:
-        """Raise what this rank is to end for, if anything."""
+        """Raise the pending fatal error, if there is one."""
         if self.fatal is not None:
             raise self.fatal
 
     def wake(self) -> None:
-        """Let the training thread look around (a signal arrived)."""
+        """Wake the waiting threads so that they recheck their conditions, for example after a signal."""
         with self._changed:
             self._changed.notify_all()
 
     def wait(self, until: Callable[[], object], timeout_s: float | None = None) -> None:
-        """Wait until something holds, or the time is over; whoever else makes it true calls `wake`."""
+        """Wait for a condition or a timeout. Other code that makes the condition true must call `wake`."""
         with self._changed:
             self._changed.wait_for(until, timeout_s)
 
     def catch_up(self) -> None:
-        """Hear first what the keeper has told while this process stood still, if it did."""
+        """If this process was suspended, wait until the keeper's queued messages have been delivered."""
 
         def hears_news() -> bool:
             is_heard = time.monotonic() < self._heartbeat + QUIET_S
             return is_heard and self._heartbeat > self._awake_since + OLD_S
 
-        if self.silence_s() > -math.inf:  # else there is no keeper
+        if self.silence_s() > -math.inf:  # otherwise there is no keeper
             self.wait(lambda: hears_news() or self.gone or self.fatal, QUIET_S)
-            if not hears_news():  # it is away: wait no more until it is back
+            if not hears_news():  # the keeper is down, so stop waiting for it until it is back
                 self._heartbeat = math.inf
 
     def silence_s(self) -> float:
-        """Seconds since etcd was last heard, by this or any earlier keeper."""
+        """Return the seconds since the last response from etcd, to this keeper or an earlier one."""
         return time.monotonic() - self._last_word
 
     def suspects(self, quorum_id: int) -> tuple[tuple[str, ...], float]:
-        """Name the members of a quorum whose keys have vanished without proof, and say since when."""
+        """Return the members whose etcd keys disappeared without proof that they died, and since when."""
         return self._suspects.get(quorum_id, ((), 0.0))
 
     def take_offer(self) -> tuple[ev.Offer | None, int]:
-        """Take the offer that is there, if one is; return the newest quorum ever offered, too."""
+        """Remove and return the pending offer, if any, with the id of the newest quorum ever offered."""
         with self._changed:
             offer, self.offer = self.offer, None
             return offer, self.offered

@@ -1,6 +1,6 @@
-"""The other members, as the round thread of local training sees them: meet them, sum, vote.
+"""The operations that local training's round thread runs with other replicas: join, all-reduce and vote.
 
-Here a step of the manager is a round, and between two rounds none is begun.
+In local training, one manager step is one round. No manager step is open between two rounds.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from transport import TransportError
 logger = logging.getLogger(__name__)
 
 _IN_FLIGHT = 3
-"""Buckets that travel at a time."""
+"""The number of buckets that are in flight at a time."""
 
 _HOURS_S = 1e6
-"""How long ranks of a group may wait for each other between two rounds; a dead one is noticed at once."""
+"""The timeout for a group's ranks to wait for each other between rounds. A dead rank is detected at once."""
 
 
 class Peers:
-    """What the round thread (`ftkit.local.round_thread`) does together with the other members."""
+    """The interface of the round thread (`ftkit.local.round_thread`) to the other replicas."""
 
     def __init__(self, step: TrainingStep, state: StateRegistry, join_job: Callable[[], None]) -> None:
-        """`join_job` makes this group a member of the job, once."""
+        """Switch `step` to rounds. `join_job` registers this replica group with the job, once."""
         quorums, settings = step.quorums, step.quorums.settings
         self._inner = state.take("user")
-        """What the script keeps beside the global parameters, such as the state of its inner optimizer."""
+        """The script's state apart from the global parameters, such as its inner optimizer's state."""
         state.beside_training = True
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
         self.apply_round: Callable[[], bool] = lambda: False
-        """Applies the last round, which others have committed; says no if that is not at hand."""
+        """A callback that applies a round that peers committed, or returns False if it lacks the result."""
         self._step = step
         self._rank = step.rank
         self._mailbox = quorums.mailbox
@@ -52,9 +52,9 @@ class Peers:
         self._join_job = join_job
         self._quorum_timeout_s = settings.quorum_timeout
         self._attempted = BROKEN
-        """The version to which the last attempt at a round leads."""
+        """The version that the last attempted round would produce."""
         self._awaits = self._stopped = False
-        # What is passed on as it is.
+        # These methods are delegated unchanged.
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
         self.vote, self.finish, self.told = step.vote, step.finish, step.told
         self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
@@ -63,28 +63,28 @@ class Peers:
     # -- between rounds ------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Be in a quorum, and healed; no step begins. Raises like `Manager.start_step`."""
+        """Join a quorum and recover the state, without starting a step. Raises like `Manager.start_step`."""
         self._join_job()
         self._step.join()
-        if not self._step.stays_until:  # from now on it has something to hand over before it leaves
+        if not self._step.stays_until:  # from now on, this replica must send its updates before it leaves
             self._step.stays_until = math.inf
 
     def greet(self, values: Sequence[int]) -> list[int]:
-        """As `agree`, once all are healed, and begin to train."""
+        """Return the elementwise maximum once all replicas have the state, and mark this rank as training."""
         greatest = self.in_group(self.agree(values))
         self._rank.rest()
         self._step.quorums.settled()
         return greatest
 
     def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:
-        """Let who is `new`, and has yet to train, have what the script of a member keeps that is `old`.
+        """Send the script's state from a replica that has trained (`old`) to the replicas that are `new`.
 
-        Both scripts are called on their training threads, which are `ask`ed for that, and train on otherwise.
-        What goes wrong with it costs a warning.
+        `ask` runs the script's save and load functions on the training threads, which otherwise keep
+        training. A failure only logs a warning.
         """
         quorums, inner = self._step.quorums, self._inner
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
-        assert quorum is not None, "it has been joined"
+        assert quorum is not None, "a quorum has been joined"
         shares = inner is not None and healer.can_lend
         place = (len(names) - names.index(self.name)) if shares and old else 0
         asked, first = self.agree([shares and new, place])
@@ -96,53 +96,58 @@ class Peers:
             elif inner is not None and new:
                 state = self._borrow(quorum.id, names[len(names) - first])
                 ask(lambda: _hand_over(inner[0], state))
-            self.agree([0], wait_long=True)  # until then no round begins: nobody waits for who is new
+            # no round starts before this barrier, so training does not wait for new replicas
+            self.agree([0], wait_long=True)
 
     def _borrow(self, quorum_id: int, name: str) -> dict[str, object]:
-        """Receive what another member lends; nothing if that fails."""
+        """Receive the script's state from the replica `name`. Return an empty dict on failure."""
         quorums, self._awaits = self._step.quorums, True
         try:
             source = quorums.offers[quorum_id].records[name]
             return quorums.healer.borrow(quorum_id, source, limit_s=quorums.settings.timeout)
         except TransportError as error:
-            if not self._rank.error:  # else the next quorum brings it
-                logger.warning("beginning without what the script of %s keeps: %s", name, first_line(error))
+            if not self._rank.error:  # otherwise the next quorum retries the transfer
+                logger.warning(
+                    "could not receive the script's state from %s; starting without it: %s",
+                    name,
+                    first_line(error),
+                )
             return {}
         finally:
             self._awaits = False
 
     def rest(self, until: Callable[[], bool]) -> None:
-        """Wait until `until()` holds, or the quorum is over."""
+        """Wait until `until()` is true or the quorum has ended."""
         self.wait(lambda: until() or self.is_over())
 
     def is_over(self) -> bool:
-        """Say whether the quorum is over, or another one has been entered."""
+        """Return True if the quorum has ended or another quorum has been entered."""
         return (
             self._rank.phase is not Phase.READY or bool(self._rank.error) or self._mailbox.fatal is not None
         )
 
     def can_move_on(self) -> bool:
-        """Say whether the next quorum has formed, so that a vote can enter it."""
+        """Return True if the next quorum has formed, so that a vote can switch to it."""
         return self._step.quorums.enterable() is not None
 
     def must_leave(self) -> bool:
-        """Say whether this member leaves though no quorum has formed without it: too few would remain."""
+        """Return True if this replica must leave now, although too few would remain to form a quorum."""
         return self._rank.leaves_now(time.monotonic())
 
     def end_quorum(self, why: str) -> None:
-        """Make the running quorum the last one, at no cost: nothing has failed."""
+        """End the running quorum without counting it as a failure."""
         if self._step.quorums.fail(Aborted(why)) and self.num_ranks > 1:
-            self._step.quorums.cut()  # the other ranks of the group must hear of it
+            self._step.quorums.cut()  # abort the connections so that the group's other ranks notice
 
     # -- the other ranks of this group ---------------------------------------------------------------
 
     def in_group(self, values: Sequence[int], *, comes_late: bool = False) -> list[int]:
-        """Return the greatest value over the ranks of this group, place by place.
+        """Return the elementwise maximum over the ranks of this group.
 
-        `comes_late`: they may have no reason to be here for hours.
+        `comes_late` means that the other ranks may take hours to make this call.
 
         Raises:
-            FtkitError: one of them has ended, and so does this one; or `Left`.
+            FtkitError: another rank has exited, so this rank must exit too. A graceful exit raises `Left`.
         """
         try:
             return self._connections.agree(list(values), timeout_s=_HOURS_S if comes_late else None)
@@ -154,29 +159,29 @@ class Peers:
     # -- leaving -------------------------------------------------------------------------------------
 
     def is_leaving(self) -> bool:
-        """Say whether this member is asked to leave."""
+        """Return True if this replica has been asked to leave."""
         return bool(self._step.signalled)
 
     def leave_within(self, seconds: float) -> None:
-        """Let this member leave when so much time has passed; it stays until then."""
+        """Keep this replica in the job for `seconds`, and then let it leave."""
         self._step.stays_until = time.monotonic() + seconds
         self._step.signalled = self._step.signalled or "another rank of the group leaves"
 
     def stop(self, *, finished: bool) -> None:
-        """End whatever waits for others: nothing is left to do here. Any thread."""
+        """Interrupt every wait for peers, because training has ended on this replica. Safe on any thread."""
         quorums, why = self._step.quorums, "training has ended"
         if not finished and self._connections.group_votes is not None:
             self._stopped = True
-            self._connections.group_votes.abort(why)  # the other ranks may not even have noticed
+            self._connections.group_votes.abort(why)  # the other ranks may not have noticed the error
         if self._step.started or self._awaits:
             self._step.abort(0, f"{why} at {self.name}")
-        elif self.is_over():  # it looks for another quorum
+        elif self.is_over():  # the round thread is waiting for a new quorum
             quorums.finished = finished
             quorums.leave(why, asked=self.is_leaving())
         self.wake()
 
     def let_go_on(self) -> None:
-        """The round thread has ended: this member is in no further round, and holds nobody up."""
+        """Record that the round thread has stopped, so that peers do not wait for this replica."""
         self._step.has_ended = True
 
     # -- a round -------------------------------------------------------------------------------------
@@ -184,22 +189,23 @@ class Peers:
     def start_round(self) -> None:
         """Start a round in the quorum that was joined."""
         quorum = self._step.quorums.quorum
-        assert quorum is not None, "it has been joined"
+        assert quorum is not None, "a quorum has been joined"
         self._attempted = Version(quorum.id, self._rank.version.step + 1)
         self._step.start()
 
     @property
     def version(self) -> Version:
-        """The version of the global parameters; with a round that is being applied."""
+        """The version of the global parameters, including a round that is being applied."""
         return self._attempted if self._rank.phase is Phase.APPLYING else self._rank.version
 
     def agree(self, values: Sequence[int], *, wait_long: bool = False) -> list[int]:
-        """Return the greatest of all members' values, place by place; `wait_long`: they may come late.
+        """Return the elementwise maximum over all replicas. `wait_long` allows them to arrive late.
 
-        Each rank hears those of its own place in the other groups; when one fails, its whole group does.
+        Each rank communicates with the same rank of the other groups. If one rank fails, its whole group
+        fails.
 
         Raises:
-            GroupError: the quorum is over.
+            GroupError: the quorum has ended.
         """
         failure: GroupError | None = None
         greatest: list[int] = []
@@ -212,15 +218,15 @@ class Peers:
         finally:
             self._awaits = False
         if self.in_group([failure is not None])[0]:
-            failure = failure or GroupError("another rank of the group did not reach the members")
+            failure = failure or GroupError("another rank of this group could not reach the other replicas")
             self._step.fail(failure)
             raise failure
         return greatest
 
     def total(self, value: float) -> float:
-        """Return the sum of all members' values, in a round that has been started; raises like `agree`."""
+        """Return the sum of `value` over all replicas, within a started round. Raises like `agree`."""
         try:
-            # Some come from an evaluation, at whose end their snapshot was due.
+            # Use the long timeout, because a replica may be running an evaluation before its snapshot.
             return self._connections.votes.total(value, timeout_s=self._quorum_timeout_s)
         except GroupError as error:
             self._step.fail(error)
@@ -232,14 +238,14 @@ class Peers:
         codec: Codec | None = None,
         sent: Sequence[torch.Tensor | None] | None = None,
     ) -> None:
-        """Sum tensors over the members, in place, a few at a time; raises like `total`.
+        """All-reduce tensors in place, with a few in flight at a time. Raises like `total`.
 
-        `codec`, `sent`: see `ftkit.groups.quantized.QuantizedWork`.
+        See `ftkit.groups.quantized.QuantizedWork` for `codec` and `sent`.
         """
         collectives = self._step.collectives
         in_flight: deque[Collective] = deque()
-        for part, told in zip(parts, sent or [None] * len(parts), strict=True):
-            call = Collective(collectives, part, average=False, codec=codec, sent=told)
+        for part, dequantized in zip(parts, sent or [None] * len(parts), strict=True):
+            call = Collective(collectives, part, average=False, codec=codec, sent=dequantized)
             in_flight.append(collectives.reduce(call))
             if len(in_flight) == _IN_FLIGHT:
                 self._wait(in_flight.popleft())
@@ -251,18 +257,19 @@ class Peers:
             raise GroupError(self._rank.error or "a collective has failed")
 
     def heal(self, why: str) -> None:
-        """Let the next `join` replace this member's state, which is broken; raises GroupError."""
+        """Mark this replica's state as corrupt, so that the next `join` replaces it, and raise GroupError."""
         error = GroupError(f"{self.name}: {why}")
         self._rank.begin_heal()
         self._step.report_error(error)
         raise error
 
     def settle(self, version: Version) -> bool:
-        """Apply the last round, if its vote has failed here only: all that it takes is at hand.
+        """Apply the last round if its vote failed only on this replica, and return True on success.
 
-        Nobody can have committed it without this member's own ok, so it has the sum over all members.
+        No peer can have committed the round without this replica's yes vote, so this replica has the full
+        sum.
         """
-        whole = self._rank.version != BROKEN  # else it has begun to receive another state
+        whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
         if not whole or version != self._attempted or not self.apply_round():
             return False
         self._step.count_batches()
@@ -270,9 +277,11 @@ class Peers:
 
 
 def _hand_over(load: Load, state: dict[str, object]) -> None:
-    """Give the script what that of another member keeps, if it has come."""
+    """Pass a peer's state to the script's load function, if the state has arrived."""
     if "state" in state:
         try:
             load(state["state"])
         except Exception:
-            logger.warning("`load_state_dict` has failed on the state of another member", exc_info=True)
+            logger.warning(
+                "`load_state_dict` failed on the state received from another replica", exc_info=True
+            )

@@ -1,6 +1,6 @@
-"""Note where the training thread is, in a shared memory that the keeper reads.
+"""Publish the training thread's progress in shared memory, where the keeper (the sidecar) reads it.
 
-One `struct.pack_into` per note: cheap enough for every phase of every step.
+Each update is one `struct.pack_into`, which is cheap enough for every phase of every step.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from ftkit.keeper.progress import ProgressWriter, RankProgress, StepPhase
 
 
 class ProgressReporter:
-    """A rank's progress; silent until `open`, and on a host without the keeper."""
+    """A writer of one rank's progress, inactive before `open` and if the keeper is on another host."""
 
     def __init__(self) -> None:
-        """Start silent."""
+        """Create a reporter that does not write yet."""
         self._writer: ProgressWriter | None = None
         self._now = RankProgress(since=time.monotonic())
         self._phase_began = self._now.since
         self._compute_s = self._wait_s = 0.0
 
     def open(self, path: str, rank: int) -> None:
-        """Write to the keeper's file from now on."""
+        """Start writing to the keeper's progress file."""
         self._writer = ProgressWriter(path, rank) if path else None
 
     def mark(self, phase: StepPhase) -> None:
-        """Enter a phase."""
+        """Record that the step has entered `phase`."""
         self._enter(phase)
         self._go_on()
 
@@ -39,17 +39,17 @@ class ProgressReporter:
         self._now.phase, self._phase_began = phase, now
 
     def pending(self, num: int) -> None:
-        """Note how many collectives wait for peers."""
+        """Record the number of collectives that are waiting for peers."""
         self._now.pending = num
         self._write()
 
     def inner_step(self) -> None:
-        """An inner step of local training was made, though no phase has ended. Any thread."""
+        """Record an inner step of local training, without changing the phase. Safe on any thread."""
         self._now.inner_steps += 1
         self._go_on()
 
     def committed(self, version: Version) -> None:
-        """A step was committed."""
+        """Record that a step was committed."""
         self._now.version = version
         self._now.committed += 1
         self._enter(StepPhase.COMPUTE)
@@ -57,13 +57,13 @@ class ProgressReporter:
         self._go_on()
 
     def healed(self, num_bytes: int, version: Version) -> None:
-        """The state of this version was received."""
+        """Record that the state of `version` was received from peers."""
         self._now.version = version
         self._now.bytes_healed += num_bytes
         self._go_on()
 
     def drifted(self, version: Version) -> None:
-        """The state differed from the others' at this version."""
+        """Record that this replica's state had diverged from its peers' at `version`."""
         self._now.drifted, self._now.drifted_at = self._now.drifted + 1, version.step
 
     def close(self) -> None:

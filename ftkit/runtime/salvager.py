@@ -1,7 +1,8 @@
-"""Save a step whose peer has died: form the next quorum meanwhile, and average again among the survivors.
+"""Salvage a step after a peer has died: form a new quorum and redo the all-reduce among the survivors.
 
-The training thread goes on computing. It works only while no averaged gradient has been handed out, and only
-if all ranks of all survivors can; otherwise the step is repeated, in the quorum that stands by then.
+The training thread keeps computing meanwhile. Salvaging works only if the script has not received an averaged
+gradient yet, and only if all ranks of all survivors can take part. Otherwise the step is repeated in the new
+quorum.
 """
 
 from __future__ import annotations
@@ -21,34 +22,34 @@ logger = logging.getLogger(__name__)
 
 
 class Salvager:
-    """The thread that drives a rank while its training thread is in the middle of a step."""
+    """The thread that moves a rank to a new quorum while the training thread is in the middle of a step."""
 
     def __init__(self, quorums: Quorums, collectives: Collectives, may_salvage: Callable[[], bool]) -> None:
-        """`may_salvage` says whether the step that is under way can be averaged again."""
+        """Start the thread. `may_salvage` returns True if the running step's all-reduce can be redone."""
         self._quorums = quorums
         self._collectives = collectives
         self._may_salvage = may_salvage
         self._news: Queue[bool] = Queue()
-        """An entry for each time that the running quorum was over in the middle of a step; False: no more."""
+        """A queue with True for each quorum that ended during a step, and False to stop the thread."""
         self._thread = threading.Thread(target=self._run, name="ftkit-salvager", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:
-        """The running quorum is over in the middle of a step. Any thread."""
+        """Report that the quorum ended in the middle of a step. Safe on any thread."""
         self._news.put(True)
 
     @property
     def busy(self) -> bool:
-        """Whether the members are being changed right now."""
+        """Whether a quorum change is in progress."""
         return self._news.unfinished_tasks > 0
 
     def wait_idle(self) -> None:
-        """Wait until the step is either saved or lost."""
+        """Wait until the step has been salvaged or has failed."""
         if self.busy:
             self._news.join()
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         if self._thread.is_alive():
             self._news.put(False)
             self._thread.join()
@@ -57,9 +58,10 @@ class Salvager:
         while self._news.get():
             try:
                 self._save()
-            except (Exception, SystemExit) as error:  # the training thread waits for this, and hears it next
+            # the training thread is waiting, and sees the failure next
+            except (Exception, SystemExit) as error:
                 if not isinstance(error, (FtkitError, SystemExit)):
-                    logger.exception("could not save the step")
+                    logger.exception("could not redo the step's all-reduce among the surviving replicas")
                 self._quorums.fail(GroupError(first_line(error)))
                 self._collectives.fail()
             finally:
@@ -68,12 +70,12 @@ class Salvager:
         self._news.task_done()
 
     def _save(self) -> None:
-        """One attempt, or several when members keep dying."""
+        """Try to salvage the step, and retry if more replicas die meanwhile."""
         quorums, collectives, rank = self._quorums, self._collectives, self._quorums.rank
         with quorums.driving:
             while rank.error or rank.resumes:
                 collectives.pause()
-                if not rank.resumes:  # else all ranks of the group have agreed on it
+                if not rank.resumes:  # otherwise the group's ranks have already agreed to resume
                     quorums.cut()
                     if collectives.opened or collectives.failed:
                         break

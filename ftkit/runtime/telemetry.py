@@ -1,6 +1,6 @@
-"""Tell what happened and when: one event per quorum, abort, heal and first commit; never per step.
+"""Publish a timeline with one event per quorum, abort, state transfer and first commit, but not per step.
 
-Subscribers get each event on the thread on which it happened and must be quick.
+Subscribers are called on the thread on which the event happened, so they must return quickly.
 """
 
 from __future__ import annotations
@@ -15,30 +15,40 @@ logger = logging.getLogger(__name__)
 
 
 class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """One moment in a trainer's life.
+    """One event in a trainer's timeline. The field `epoch` holds the quorum id.
 
-    `kind`: `closing` (the next quorum is known), `abort` (the running quorum is over),
-    `aborted` (nothing is in flight any more), `want` (a ticket is asked for), `epoch` (a new one names this
-    member), `configured`, `drifted` (`members` held another state than most others, `kept`, and heal
-    from them), `healing`, `healed`, `salvaged`, `commit` (the first one of a quorum), `failed_step`, `left`.
+    `kind` is one of:
+
+    * `closing`: the next quorum is known.
+    * `abort`: the running quorum has ended.
+    * `aborted`: no collective is in flight any more.
+    * `want`: this replica has sent a join request.
+    * `epoch`: a new quorum includes this replica.
+    * `configured`: this replica has connected to the quorum's members.
+    * `drifted`: the replicas in `members` diverged from the majority, `kept`, and recover from it.
+    * `healing` and `healed`: a state transfer to this replica has started or finished.
+    * `salvaged`: the surviving replicas redo the step's all-reduce.
+    * `commit`: the first step of a quorum was committed.
+    * `failed_step`: a step was not committed.
+    * `left`: this replica has left the job.
     """
 
     kind: str
     epoch: int
     step: int
     monotonic: float
-    """Seconds; the same clock for all processes of one machine."""
+    """The time in seconds, on a clock that all processes of one host share."""
     detail: dict[str, object] = {}
 
 
 class Timeline:
-    """Where events are recorded and from where they are handed on."""
+    """The publisher that passes timeline events to its subscribers."""
 
     def __init__(self) -> None:
         self.subscribers: list[Callable[[TimelineEvent], None]] = []
 
     def record(self, kind: str, quorum_id: int, step: int, **detail: object) -> None:
-        """Hand an event to all subscribers; an error of theirs is logged, training goes on."""
+        """Pass an event to all subscribers. A subscriber's exception is logged, and training continues."""
         event = TimelineEvent(
             kind=kind, epoch=quorum_id, step=step, monotonic=time.monotonic(), detail=detail
         )

@@ -1,4 +1,4 @@
-"""Do once, before joining, what is slow the first time: afterwards all members would wait for it."""
+"""Pay one-time initialization costs before joining, so that other replicas do not wait for them."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from transport.state.manifest import dump, parse
 
 
 def warm_up() -> None:
-    """Take a step, and get ready to receive a state, with a few numbers that belong to nobody.
+    """Run a tiny forward and backward pass, and prepare a dummy state transfer.
 
-    Not for the training thread, where the script may have turned gradients off, or be tracing.
+    Do not call this on the training thread, where the script may have disabled gradients or may be tracing.
     """
     weight = torch.ones(8, 8, dtype=torch.float32, device="cpu", requires_grad=True)
-    with torch.profiler.record_function("ftkit.warm_up"):  # as each optimizer does: torch imports for it
+    # optimizers call this, and it triggers lazy imports
+    with torch.profiler.record_function("ftkit.warm_up"):
         loss = torch.nn.functional.linear(weight, weight, weight[0]).sum()
-    # With GPUs autograd starts threads, and a data loader's workers that are forked later could not use it.
+    # With GPUs, autograd starts threads, and DataLoader workers that are forked later could not use autograd.
     if torch.accelerator.current_accelerator() is None:
         torch.autograd.grad(loss, weight)
     state = {"weight": weight.detach()}

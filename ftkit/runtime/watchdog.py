@@ -1,6 +1,6 @@
-"""A thread that looks around while the training thread waits: suspects, the fence, and pending collectives.
+"""A thread that checks for expired leases, loss of etcd and stuck collectives while training is blocked.
 
-It only ever ends work in flight; all that follows happens on the training thread.
+It only aborts work in flight. The recovery that follows runs on the training thread.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ CALM_S = 0.05
 ALERT_S = 0.02
 
 PARTED_S = 0.3
-"""How long members wait for each other, each in another place of its script, until they look for that."""
+"""The seconds that a wait must last before the watchdog checks for replicas in different collectives."""
 
 LAST_WORD_S = 1.2
-"""How long a training thread may take to notice that its group is over."""
+"""The seconds that the training thread gets to notice that its replica group has failed."""
 
 
 class Watchdog:
-    """Watch one rank's step."""
+    """The thread that monitors one rank's training step."""
 
     def __init__(self, step: TrainingStep) -> None:
         self._step = step
         self._mailbox = step.quorums.mailbox
         self._num_ranks = step.quorums.settings.group_world_size
         self._suspect_grace = step.quorums.settings.suspect_grace
-        self._has_told = False
-        """Whether the script's author was told that it does not do the same on all replicas."""
+        self._has_warned = False
+        """Whether the warning about replicas that run different code has been logged."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ftkit-watchdog", daemon=True)
         self._thread.start()
@@ -52,34 +52,38 @@ class Watchdog:
                 self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
             self._let_go_on()
-            # Waiting for peers is no hang: the keeper's progress watch must know.
+            # Report pending collectives, so that the keeper does not mistake waiting for peers for a hang.
             self._step.quorums.progress.pending(len(self._step.waits()))
             self._check(self._stalled_suspect)
-            self._check(self._has_parted)
+            self._check(self._out_of_step)
             self._check(self._step.quorums.fence)
 
     def _end_with_group(self) -> None:
-        """End this process if a rank of its group is dead, and the training thread waits for that one.
+        """Exit the process if another rank of the group has died and the training thread is stuck on it.
 
-        A collective of the group's own may wait for minutes: NCCL does not notice, gloo tells neighbours.
+        A collective within the group can block for minutes: NCCL does not detect the failure, and gloo
+        reports it only to the neighboring ranks.
         """
         since = self._mailbox.untold_since
         if self._num_ranks > 1 and since is not None and time.monotonic() - since > LAST_WORD_S:
-            logger.error("this process ends, its training thread does not: %s", self._mailbox.fatal)
+            logger.error(
+                "exiting this process, because its training thread is stuck after a fatal error: %s",
+                self._mailbox.fatal,
+            )
             logging.shutdown()
             os._exit(1)
 
     def _let_go_on(self) -> None:
-        """Stand aside when local training has ended here, and the others train on, or the quorum is over.
+        """Leave if local training has finished here, and peers continue or the quorum has ended.
 
-        While nobody does, as when all have come to the end, this group stays: who is started again now must
-        not begin anew.
+        While no peer continues, as when all replicas have finished, this group stays in the job. Otherwise a
+        replica that restarts now would train again from the beginning.
         """
         step, quorums = self._step, self._step.quorums
         if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):
             step.has_ended = False
-            why = "local training has ended here"
-            logger.info("%s: %s stands aside", why, quorums.settings.replica_id)
+            why = "local training has ended on this replica"
+            logger.info("%s: %s leaves the quorum", why, quorums.settings.replica_id)
             quorums.leave(why, asked=False)
             step.abort(0, f"{why}: {quorums.settings.replica_id}")
 
@@ -93,19 +97,19 @@ class Watchdog:
             self._step.abort(0, why)
 
     def _stalled_suspect(self) -> str | None:
-        """I7: a lease that ran out proves nothing as long as the collectives move."""
+        """Return a reason to abort if a peer's lease has expired and the collectives are stuck (I7)."""
         suspects, since = self._suspects()
-        if not suspects or self._step.rank.joins:  # whoever joins waits for a step that may take its time
+        if not suspects or self._step.rank.joins:  # a joining replica waits for a step that may be long
             return None
         since = max(since, min(self._step.waits(), default=math.inf))
         if time.monotonic() - since < self._suspect_grace:
             return None
         return f"the lease of {', '.join(suspects)} ran out and the collective makes no progress"
 
-    def _has_parted(self) -> str | None:
-        """See whether a member waits for this one's vote while this one waits for gradients of that.
+    def _out_of_step(self) -> str | None:
+        """Return a reason to abort if one replica waits for a vote while another waits for gradients.
 
-        So it is when a script takes other steps on one replica than on the others.
+        This happens when the script takes different steps on different replicas.
         """
         reductions, connections = self._step.collectives, self._step.quorums.connections
         votes, since = connections.votes, connections.votes.waiting_since()
@@ -116,11 +120,12 @@ class Watchdog:
             parted = reductions.is_stuck(PARTED_S) and votes.is_missed(reductions.num_begun)
         if not parted:
             return None
-        if not self._has_told:
-            self._has_told = True
+        if not self._has_warned:
+            self._has_warned = True
             logger.warning(
-                "this replica computes gradients while others vote, or average metrics: all repeat the step. "
-                "Who joins begins its loops anew: let them follow from the shared state, such as "
-                "current_step(). And leave a batch out before its backward pass (docs/data.md)"
+                "this replica computes gradients while others vote or average metrics, so all replicas "
+                "repeat the step. A replica that joins restarts its loops, so derive loop counters from "
+                "shared state such as current_step(). To skip a batch, skip it before its backward pass "
+                "(docs/data.md)"
             )
         return "the replicas are at different places of their scripts"

@@ -528,7 +528,7 @@ def test_the_context_ends_while_a_round_waits_for_a_snapshot(replicas: Replicas)
             rounds = diloco._rounds
             while rounds.state is not State.GATHERED:
                 rounds.wait()
-        with pytest.raises(FtkitError, match="inside of the context"):
+        with pytest.raises(FtkitError, match="inside the context"):
             diloco.sync()
         assert diloco._round.number == 0, "nothing was averaged"
 
@@ -668,7 +668,7 @@ def test_global_parameters_are_there_before_the_first_step(replicas: Replicas) -
             step(inner, torch.ones_like)
         with local.global_parameters():
             assert model.weight.item() == 3.0
-        with pytest.raises(FtkitError, match="loop over data epochs inside"), local:
+        with pytest.raises(FtkitError, match="loop over epochs inside"), local:
             pass
 
     replicas(1, fn)

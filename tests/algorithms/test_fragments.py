@@ -18,7 +18,7 @@ from ftkit.local.fragments import Schedule, cut, fragments_of
 @pytest.mark.slow
 def test_each_fragment_is_averaged_once_in_sync_every_steps(sync_every: int, fragments: int) -> None:
     if fragments > sync_every:
-        with pytest.raises(ConfigError, match="no inner step"):
+        with pytest.raises(ConfigError, match="at least the number of fragments"):
             Schedule(sync_every, fragments)
         return
     schedule = Schedule(sync_every, fragments)
@@ -65,7 +65,7 @@ def test_tied_parameters_count_once() -> None:
 
 def test_a_parameter_in_two_fragments_is_refused_by_name() -> None:
     model = Tied()
-    with pytest.raises(ConfigError, match=r"0\.weight and 2\.weight are one parameter in two fragments"):
+    with pytest.raises(ConfigError, match=r"0\.weight and 2\.weight are the same parameter in two fragments"):
         fragments_of([model.inside, model.middle, model.outside], model.parameters())
 
 
