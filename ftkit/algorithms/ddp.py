@@ -121,7 +121,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         """Run the module; with `device_ids`, first move the inputs to its device."""
         if self.device_ids:
             inputs, kwargs = move_inputs(inputs, kwargs, next(self.module.parameters()).device)
-        return self.module(*inputs, **kwargs)
+        module: Any = self._modules["module"]  # `self.module` would go through two `__getattr__`
+        return module(*inputs, **kwargs)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

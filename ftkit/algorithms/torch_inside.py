@@ -55,7 +55,7 @@ def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[]
     Each is called once per pass. `ended` is not called if the pass raises. Returns False if the output
     contains no tensor that a backward pass could reach.
     """
-    if torch.compiler.is_compiling():
+    if torch.compiler.is_dynamo_compiling():
         return _watch_uncompiled(output, begun, ended)
     find_tensors: Any = _find_tensors
     last = OUTSIDE
@@ -89,7 +89,7 @@ def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
     untraced: Callable[P, T] = _torch._disable_dynamo(lambda *args, **kwargs: fn(*args, **kwargs))
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        return (untraced if torch.compiler.is_compiling() else fn)(*args, **kwargs)
+        return (untraced if torch.compiler.is_dynamo_compiling() else fn)(*args, **kwargs)
 
     return call
 
@@ -161,6 +161,8 @@ def creates_state() -> bool:
     `get_state_dict` and `set_state_dict` do that with a step on zero gradients. A learning rate scheduler may
     have wrapped the `step` method.
     """
+    if "torch.distributed.checkpoint.state_dict" not in sys.modules:  # inspecting frames is slow
+        return False
     frame = sys._getframe(2).f_back  # the caller of the optimizer
     for _ in range(4):
         if frame is not None and frame.f_code.co_name == "_init_optim_state":

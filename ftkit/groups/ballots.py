@@ -150,8 +150,7 @@ class BallotBox:
         Raises GroupError when it failed or took longer than `timeout_s` (default: the box's own); Aborted
         after `abort`.
         """
-        merged = self._vote("q", values, max, timeout_s)
-        return [int(v) for v in merged]
+        return list(map(int, self._vote("q", values, max, timeout_s)))
 
     def total(self, value: float, *, timeout_s: float | None = None) -> float:
         """Return the sum of all members' values, added in the order of their ranks; raises like `highest`."""

@@ -20,22 +20,41 @@ def is_small(tensor: torch.Tensor, group: ProcessGroup) -> bool:
     return 0 < tensor.nbytes <= _MOST_BYTES and group.takes_host_tensors and group.size <= _MOST_RANKS
 
 
+class _Buffers:
+    """The memory and the views of one exchange. Creating them takes longer than the additions."""
+
+    def __init__(self, like: torch.Tensor, size: int) -> None:
+        self.copies, received = (like.new_empty((size, *like.shape)) for _ in range(2))
+        self.sent, self.received = self.copies.view(torch.uint8), received.view(torch.uint8)
+        self.rows = received.unbind()
+
+
+_spare: dict[object, _Buffers] = {}
+"""The buffers of exchanges that have succeeded. A failed exchange may still write into its buffers."""
+_MOST_SPARE = 32
+
+
 class DirectWork(HalvedWork):
     """The sum of a flat tensor in flight; it has a second half only."""
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:
         super().__init__(group, tensor)
-        own = torch.stack([tensor] * group.size)
-        self._all = torch.empty_like(own)
-        self._inner = group.alltoall_single(self._all.view(torch.uint8), own.view(torch.uint8), [], [])
+        self._key = tensor.shape, tensor.dtype, tensor.device, group.size, torch.is_inference_mode_enabled()
+        self._buffers = buffers = _spare.pop(self._key, None) or _Buffers(tensor, group.size)
+        buffers.copies.copy_(tensor)
+        self._inner = group.alltoall_single(buffers.received, buffers.sent, [], [])
         self._turned = True
 
     def _end(self) -> None:
-        # One by one: how `sum` groups them may depend on the processor.
-        first, second, *others = self._all.unbind()
+        # Add the rows one by one, because the order in which `sum` adds them may depend on the processor.
+        first, second, *others = self._buffers.rows
         torch.add(first, second, out=self._tensor)
         for other in others:
             self._tensor.add_(other)
+        if self._tensor.is_cpu:  # on a GPU the additions may not have run yet
+            if len(_spare) >= _MOST_SPARE:
+                _spare.clear()
+            _spare[self._key] = self._buffers
 
     def is_completed(self) -> bool:
         """Say whether no peer is waited for any more."""

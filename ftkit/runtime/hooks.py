@@ -16,19 +16,22 @@ class Hooks:
 
     def __init__(self, current_step: Callable[[], int]) -> None:
         self._current_step = current_step
-        self._callbacks: list[Callable[[int], Any]] = []
+        self._callbacks: list[tuple[Callable[..., Any], bool]] = []
+        """Each callback, and whether it takes the step."""
 
     def add(self, fn: Hook) -> None:
         """Register `fn`; it receives the step if it has a positional parameter without a default."""
-        call: Any = fn
         parameters: Iterable[inspect.Parameter] = ()
         with suppress(ValueError):  # Some builtins have no signature.
             parameters = inspect.signature(fn).parameters.values()
         positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
         takes_step = any(p.kind in positional and p.default is inspect.Parameter.empty for p in parameters)
-        self._callbacks.append(call if takes_step else lambda step: call())
+        self._callbacks.append((fn, takes_step))
 
     def call(self) -> None:
         """Run all callbacks."""
-        for fn in tuple(self._callbacks):
-            fn(self._current_step())
+        for fn, takes_step in tuple(self._callbacks):
+            if takes_step:
+                fn(self._current_step())
+            else:
+                fn()
