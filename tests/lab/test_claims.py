@@ -28,7 +28,7 @@ def test_one_different_digest_fails_and_names_who_had_what() -> None:
     history = History([digest("a", "1-10", "aaaa"), digest("b", "1-10", "bbbb")])
     check = same_bits(history)
     assert not check.ok
-    assert check.detail.startswith("version 1-10 names 2 states: a aaaa (")
+    assert check.detail.startswith("version 1-10 has 2 different states: a aaaa (")
     assert ", b bbbb (" in check.detail
 
 
@@ -100,7 +100,7 @@ def test_a_fault_that_was_not_survived_fails() -> None:
     fault = Incident(kind="SIGKILL", victim="b", at=0.25, epoch=1)
     check = recovered([measure(history, fault)])
     assert not check.ok
-    assert "did not come back" in check.detail
+    assert "did not rejoin" in check.detail
     stuck = recovered([measure(History(together("ab", 1, range(1, 4), 0.0)), fault)])
-    assert "not all survivors went on" in stuck.detail
+    assert "not all survivors resumed training" in stuck.detail
     assert recovered([]).ok

@@ -139,8 +139,8 @@ def a_lonely_commit(files: Files) -> None:
 
 
 SEEDED = [
-    (other_bits, "one state per version", "version 1-2 names 2 states"),
-    (other_bits_at_the_end, "one state per version", "version 3-4 names 2 states"),
+    (other_bits, "one state per version", "version 1-2 has 2 different states"),
+    (other_bits_at_the_end, "one state per version", "version 3-4 has 2 different states"),
     (a_step_skipped, "committed steps rise by one", "a.0.jsonl:7: a (pid 1) commits step 3 after 1"),
     (a_step_repeated, "committed steps rise by one", "commits step 2 after 2"),
     (a_heal_forgotten, "committed steps rise by one", "commits step 4 after 1"),
@@ -159,11 +159,19 @@ SEEDED = [
         "nobody commits in a superseded quorum",
         "step 4 is committed in quorum 1, although quorum 2",
     ),
-    (a_sample_twice, "each sample once per data epoch", "uses sample 0 for the 2. time, first a.0.jsonl:2"),
-    (a_sample_lost, "each sample once per data epoch", "used 13 samples, its place says 14"),
+    (
+        a_sample_twice,
+        "each sample once per data epoch",
+        "uses sample 0 again (use 2), first used at a.0.jsonl:2",
+    ),
+    (a_sample_lost, "each sample once per data epoch", "used 13 samples, but its data position implies 14"),
     (nothing_drawn, "each sample once per data epoch", "b drew nothing for step 2"),
     (an_error_at_the_end, "survivors never end with an error", "ended with StepFailed('b: gave up')"),
-    (a_death_that_nobody_ordered, "survivors never end with an error", "b (pid 2) has ended without a word"),
+    (
+        a_death_that_nobody_ordered,
+        "survivors never end with an error",
+        "b (pid 2) exited without an `end` line",
+    ),
     (a_long_wait, "waits are bounded", "a waited 9.5 s"),
     (a_lonely_commit, "at least 2 members", "step 3 is committed by 1 members"),
 ]
@@ -208,7 +216,7 @@ def test_the_error_of_a_rank_is_due_to_the_one_beside_it_that_went_silent_before
     check = "survivors never end with an error"
     judgement = judge(history_of(files))
     assert check not in broken(judgement)
-    assert "1 with another rank of their group" in as_text(judgement)
+    assert "1 ended with another rank of their group" in as_text(judgement)
     for other in ({"monotonic": 2.9}, {"replica": "c"}, {"rank": 0}):  # before it, elsewhere, or alone
         files["b.1.jsonl"] = [{**r, **other} for r in beside]
         assert "ended with connection reset" in str(broken(judge(history_of(files)))[check]), other
@@ -269,7 +277,7 @@ def test_another_pass_over_the_data_may_use_each_sample_again() -> None:
     verdict = judge(history_of({"a.0.jsonl": rows}))
     assert not broken(verdict), as_text(verdict)
     find({"a": rows}, drawn("a", 4))["samples"] = [2, 3]
-    assert "after 2 whole passes 2 uses are missing and 2 too many" in as_text(
+    assert "after 2 full epochs, 2 uses are missing and 2 too many" in as_text(
         judge(history_of({"a.0.jsonl": rows}))
     )
 

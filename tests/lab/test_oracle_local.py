@@ -68,7 +68,7 @@ def test_a_sound_training_keeps_both_promises() -> None:
 def test_a_bug_in_the_merge_is_found(bug: Merge) -> None:
     outcome = all_is_sent_once(train(bug))
     assert outcome.violations
-    assert "has moved all by" in outcome.violations[0].text
+    assert "moved the global state by" in outcome.violations[0].text
 
 
 def test_a_step_that_is_lost_between_two_merges_is_found() -> None:
@@ -77,7 +77,7 @@ def test_a_step_that_is_lost_between_two_merges_is_found() -> None:
     for line in inner[6:]:
         line.learnt -= 1.0
     (violation,) = no_step_undone(history).violations
-    assert "+0.00 steps of its own" in violation.text
+    assert "gained +0.00 unsent steps" in violation.text
 
 
 def test_who_was_healed_may_have_lost_steps() -> None:

@@ -1,1 +1,1 @@
-"""Show a job survive: faults on purpose, what followed measured, and a check of the result."""
+"""The demo: inject faults into a training job, measure each recovery, and check the result."""

@@ -1,7 +1,8 @@
-"""Train as many steps of plain data parallel, to hold local training against them.
+"""Train a plain data parallel baseline for the same number of steps, to compare local training with it.
 
-Averaged gradients of several replicas are those of one with all their samples: so one process does, without
-etcd and without waiting, and takes a fraction of the time.
+Averaging the gradients of several replicas gives the same result as one replica that trains on all of their
+samples. The baseline therefore runs in one process, without etcd and without waiting, in a fraction of the
+time.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ LIMIT_S = 120.0
 def train_in_step(
     job: LocalJob, steps: int, model: tuple[object, ...], batch_size: int, limit_s: float = LIMIT_S
 ) -> list[tuple[int, float]]:
-    """Return (step, loss on held-out text) of a training; its logs are kept beside the job's."""
+    """Train the baseline and return (step, held-out loss) pairs. Its logs go into the job's folder."""
     folder = job.setup.folder / "data-parallel"
     for old in folder.glob("*.jsonl"):
         old.unlink()
@@ -34,7 +35,7 @@ def train_in_step(
                 timeout=limit_s,
                 check=True,
             )
-    except subprocess.SubprocessError as error:  # it has failed, or is not done in time
+    except subprocess.SubprocessError as error:  # The baseline failed or timed out.
         job.trouble = f"plain data parallel training: {error}; see {job.logs}"
         return []
     history = read(folder)

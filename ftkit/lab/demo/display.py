@@ -1,6 +1,6 @@
-"""Show the demo while it runs: a live table in a terminal, plain lines elsewhere.
+"""Display the progress of the demo: a live table in a terminal, and plain lines otherwise.
 
-It shows what the journals say and decides nothing.
+This module only displays the contents of the journals. It makes no decisions.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ def open_display(out: TextIO, now: float) -> Display:
 
 
 class Narrator:
-    """Turns lines of the journals into notes, each thing told once."""
+    """A converter from journal lines to notes for the viewer, which reports each event once."""
 
     def __init__(self) -> None:
         self._quorum = 0
         self._started: set[str] = set()
 
     def tell(self, line: Line) -> str | None:
-        """Return what a line means to the viewer, if anything; the ranks of a group do all alike."""
+        """Return the note for a journal line, or None. Only rank 0 is reported, since all ranks act alike."""
         if line.rank:
             return None
         if line.type == "start":
@@ -53,7 +53,7 @@ class Narrator:
 
 
 def state_of(history: History, replica: str) -> str:
-    """Say in a word or two what a replica is doing."""
+    """Return a short label for what a replica is currently doing."""
     life = history.newest_life(replica)
     if life is None:
         return "starting"
@@ -69,7 +69,7 @@ def state_of(history: History, replica: str) -> str:
 
 
 def rate(history: History, replica: str, now: float) -> float:
-    """Return a replica's committed steps per second of late."""
+    """Return a replica's committed steps per second over the last `RATE_OVER_S` seconds."""
     life = history.newest_life(replica)
     lines = reversed(life.lines if life is not None else ())
     late = itertools.takewhile(lambda line: line.monotonic >= now - RATE_OVER_S, lines)
@@ -77,7 +77,7 @@ def rate(history: History, replica: str, now: float) -> float:
 
 
 class Display:
-    """A line for each event, and one now and then for the progress."""
+    """A plain display that prints one line per event and a periodic progress line."""
 
     def __init__(self, out: TextIO, now: float) -> None:
         self._out = out
@@ -85,11 +85,11 @@ class Display:
         self._last = now
 
     def note(self, text: str, now: float) -> None:
-        """Tell of something that happened."""
+        """Print an event with the time since the demo started."""
         print(f"{now - self._zero:6.1f} s  {text}", file=self._out, flush=True)
 
     def update(self, history: History, replicas: tuple[str, ...], now: float) -> None:
-        """Show how things stand, not too often."""
+        """Print the progress of all replicas, at most once every `_PLAIN_EVERY_S` seconds."""
         newest = history.newest()
         if newest is None or now - self._last < _PLAIN_EVERY_S:
             return
@@ -99,11 +99,11 @@ class Display:
         self.note(f"step {newest.step}, loss {newest.loss:.2f}, {pace:.1f} steps/s: {states}", now)
 
     def close(self) -> None:
-        """Leave the terminal as it was."""
+        """Restore the terminal; the plain display has nothing to restore."""
 
 
 class LiveDisplay(Display):
-    """A table that is drawn anew, with the last events below it."""
+    """A display that continuously redraws a table of replicas, with the latest events below it."""
 
     def __init__(self, out: TextIO, now: float) -> None:
         from rich.console import Console
@@ -115,11 +115,11 @@ class LiveDisplay(Display):
         self._live.start()
 
     def note(self, text: str, now: float) -> None:
-        """Add the event to those shown."""
+        """Add an event to the list below the table."""
         self._notes.append(f"{now - self._zero:6.1f} s  {text}")
 
     def update(self, history: History, replicas: tuple[str, ...], now: float) -> None:
-        """Draw."""
+        """Redraw the table and the latest events."""
         from rich.console import Group
         from rich.table import Table
         from rich.text import Text
@@ -143,5 +143,5 @@ class LiveDisplay(Display):
         self._live.update(Group(table, Text(""), *(Text(note) for note in self._notes)))
 
     def close(self) -> None:
-        """Leave the last picture on the terminal."""
+        """Stop redrawing, and leave the last frame on the terminal."""
         self._live.stop()

@@ -1,6 +1,8 @@
-"""Measure what a fault cost, at the survivors: when they noticed and went on, when the lost one was back.
+"""Measure the cost of a fault: when the survivors detected it and resumed, and when the victim rejoined.
 
-Pure: the history and the fault go in. All times are of the clock that the processes of one machine share.
+The victim is the replica group that the fault targeted; the survivors are all other groups. These are pure
+functions of the history and the fault. All times come from the monotonic clock that the processes of one host
+share.
 """
 
 from __future__ import annotations
@@ -17,56 +19,60 @@ from ftkit.lab.journal import Line
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
-    """What was done to whom, and when."""
+    """A signal that was sent to a replica group, and when it was sent."""
 
     kind: str
-    """`SIGKILL` or `SIGSTOP`."""
+    """The name of the signal: `SIGKILL` or `SIGSTOP`."""
     victim: str
     at: float
     epoch: int
-    """The quorum that ran then."""
+    """The id of the quorum that was running at the time of the fault."""
     thawed_at: float | None = None
-    """When SIGCONT was sent."""
+    """The time at which SIGCONT was sent."""
 
 
 class Return(msgspec.Struct, frozen=True, kw_only=True):
-    """How the victim came back; milliseconds since the fault, or since SIGCONT after a SIGSTOP."""
+    """The timeline of the victim's rejoining, in milliseconds since the fault (or since SIGCONT, if sent)."""
 
     epoch: int
     started_ms: float | None
-    """Its new process was ready to join (after a SIGKILL)."""
+    """The time at which the victim's new process was ready to join (after a SIGKILL)."""
     healing_ms: float | None
     healed_ms: float | None
     first_commit_ms: float
     healed_bytes: int
     heal_s: float
     pause_ms: dict[str, float]
-    """At each of the others: from its last commit without the victim to the first one with it.
+    """For each other replica, the time from its last commit without the victim to its first one with it.
 
-    With local training the longest time between two inner steps around these, here and below.
+    With local training, this field and `Recovery.pause_ms` hold the longest gap between two inner steps
+    around those commits.
     """
 
 
 class Recovery(msgspec.Struct, frozen=True, kw_only=True):
-    """What followed from a fault; milliseconds since the fault unless said otherwise, None: not seen."""
+    """The timeline of a recovery, in milliseconds since the fault unless noted; None means not observed."""
 
     fault: Incident
     survivors: tuple[str, ...]
     detected_ms: float | None
-    """The first survivor gave up the running quorum."""
+    """The time at which the first survivor aborted the running quorum."""
     aborted_ms: float | None
-    """No survivor had work in flight: it was aborted, or had ended when the next quorum was asked for."""
+    """The time at which no survivor had work in flight.
+
+    The work was either aborted, or had finished by the time the survivor requested the next quorum.
+    """
     epoch_ms: float | None
-    """A survivor was told the next quorum."""
+    """The time at which the first survivor received the next quorum."""
     configured_ms: float | None
-    """All survivors had met in it."""
+    """The time at which all survivors had completed the rendezvous of the next quorum."""
     first_commit_ms: float | None
-    """All survivors had committed a step in it."""
+    """The time at which all survivors had committed a step in the next quorum."""
     epoch: int | None
     pause_ms: dict[str, float]
-    """At each survivor: from its last commit in the old quorum to the first one in the new."""
+    """For each survivor, the time from its last commit in the old quorum to its first in the new one."""
     repeated_steps: int
-    """Attempts that were not committed, of the survivor that had most."""
+    """The highest number of uncommitted step attempts at any survivor."""
     back: Return | None
 
     @property
@@ -76,25 +82,25 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def incidents(history: History) -> list[Incident]:
-    """Return what was done to trainers, as the journal of faults tells."""
+    """Return the faults that were injected into trainers, according to the fault journal."""
     found: list[Incident] = []
     commits = [step for replica in history.replicas for step in history.commits(replica)]
     for line in history.faults:
         if line.pid not in {life.pid for life in history.lives}:
-            continue  # a keeper
+            continue  # The signal went to a keeper, not to a trainer.
         if line.kind == "SIGCONT":
             found[-1] = replace(found[-1], thawed_at=line.monotonic)
             continue
         still = found[-1] if found and found[-1].thawed_at is None else None
         if still is not None and still.kind == "SIGSTOP" and still.victim == line.replica:
-            continue  # another rank of the group that is frozen already
+            continue  # This is another rank of the group that is already frozen.
         quorum_id = max((step.epoch for step in commits if step.monotonic <= line.monotonic), default=0)
         found.append(Incident(kind=line.kind, victim=line.replica, at=line.monotonic, epoch=quorum_id))
     return found
 
 
 def measure(history: History, fault: Incident) -> Recovery:
-    """Return what followed from a fault, as far as it has been seen."""
+    """Return the timeline of the recovery from a fault, as far as the history shows it."""
     survivors = tuple(r for r in history.replicas if r != fault.victim)
     gaps = {r: gap for r in survivors if (gap := _across(history.commits(r), fault.epoch)) is not None}
     whole = bool(survivors) and len(gaps) == len(survivors)
@@ -102,7 +108,7 @@ def measure(history: History, fault: Incident) -> Recovery:
     until = math.inf if last is None else last
 
     def firsts(*kinds: str) -> list[float]:
-        """Return when each survivor first told of such an event."""
+        """Return the time at which each survivor first logged an event of one of these kinds."""
         seen = (_between(history.lines(r, "event"), fault.at, until) for r in survivors)
         found = (
             next((e.monotonic for e in events if e.kind in kinds and e.epoch >= fault.epoch), None)
@@ -162,7 +168,7 @@ def _between(lines: Iterable[Line], since: float, until: float) -> list[Line]:
 
 
 def _across(steps: list[Line], quorum_id: int) -> tuple[Line, Line] | None:
-    """Return the last commit up to a quorum and the first one after it, of one process."""
+    """Return the last commit up to a quorum and the first one after it, if the same process made both."""
     for before, after in itertools.pairwise(steps):
         if before.epoch <= quorum_id < after.epoch:
             return (before, after) if before.pid == after.pid else None
@@ -170,7 +176,7 @@ def _across(steps: list[Line], quorum_id: int) -> tuple[Line, Line] | None:
 
 
 def _pause_ms(history: History, replica: str, before: Line, after: Line) -> float:
-    """Return how long a replica made no step between two commits; with local training it makes many."""
+    """Return a replica's longest pause between two commits. Inner steps of local training count as steps."""
     inner = [line.monotonic for line in history.lines(replica, "inner")]
     gaps = [b - a for a, b in itertools.pairwise(inner) if b > before.monotonic and a < after.monotonic]
     return round(1000 * max(gaps, default=after.monotonic - before.monotonic), 1)

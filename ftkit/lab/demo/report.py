@@ -1,4 +1,4 @@
-"""Say what the demo has shown: as one value for machines, as text and a picture for people."""
+"""Build the result of the demo: a struct for programs, and text and a chart for people."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ftkit.lab.picture import DARK, LIGHT, Mark, as_svg, evals, losses, num_step
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
-    """One claim and whether it held."""
+    """One claim that the demo checks, and whether it held."""
 
     name: str
     ok: bool
@@ -27,24 +27,24 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def proven(name: str, outcome: Outcome) -> Claim:
-    """Claim, in a viewer's words, what a check of the oracle has found."""
+    """Convert the outcome of a history check into a claim with a name that suits the demo."""
     detail = outcome.violations[0].text if outcome.violations else outcome.looked_at
     return Claim(name=name, ok=outcome.ok, detail=detail)
 
 
 def recovered(recoveries: Sequence[Recovery]) -> Claim:
-    """After each fault the others went on, and the victim came back."""
+    """Check that after each fault the survivors resumed training and the victim rejoined."""
     name = "the job survives each fault"
     for r in recoveries:
         if r.first_commit_ms is None or r.back is None:
-            why = "not all survivors went on" if r.first_commit_ms is None else "it did not come back"
+            why = "not all survivors resumed training" if r.first_commit_ms is None else "it did not rejoin"
             return Claim(name=name, ok=False, detail=f"{r.fault.kind} of {r.fault.victim}: {why}")
     told = ", ".join(f"{r.fault.kind} {r.longest_pause_ms:.0f} ms" for r in recoveries)
     return Claim(name=name, ok=True, detail=f"longest pause of a survivor: {told}" if told else "no fault")
 
 
 def learned(losses: Sequence[float]) -> Claim:
-    """The loss of the last steps is well below that of the first."""
+    """Check that the loss of the last steps is well below the loss of the first steps."""
     name = "the model learns"
     if len(losses) < 20:
         return Claim(name=name, ok=False, detail=f"only {len(losses)} steps")
@@ -57,23 +57,23 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
 
     ok: bool
     trouble: str
-    """What did not happen in time; empty when all did."""
+    """A description of what failed or timed out; empty if nothing did."""
     replicas: tuple[str, ...]
     seed: int
     seconds: float
     steps: int
     usual_step_ms: float | None
-    """Median time between two commits when nothing happens."""
+    """The median time between two commits in the absence of faults."""
     recoveries: tuple[Recovery, ...]
     checks: tuple[Claim, ...]
     held_out: tuple[tuple[int, float], ...]
-    """(step, loss) on held-out text."""
+    """The (step, loss) pairs measured on held-out text."""
     data_parallel: tuple[tuple[int, float], ...] = ()
-    """The same of plain data parallel training on as many samples, beside local training."""
+    """With local training, the held-out losses of a data parallel baseline on the same number of samples."""
     ends: dict[str, str]
     """The version at which each replica left."""
     picture: str
-    """Of the steps per second, the loss and who took part; beside it is one for dark pages."""
+    """The path of the chart of throughput, loss and participation. A dark variant is in the same folder."""
     folder: str
 
 
@@ -91,7 +91,7 @@ def usual_step_s(history: History) -> float | None:
 def make_report(
     job: LocalJob, *, seed: int, seconds: float, beside: Sequence[tuple[int, float]] = ()
 ) -> DemoReport:
-    """Measure what each fault cost, check the claims, and draw."""
+    """Measure the cost of each fault, check the claims, write the charts, and return the report."""
     history, picture = job.history, job.setup.folder / "pace-light.svg"
     recoveries = [measure(history, incident) for incident in incidents(history)]
     claims = (
@@ -131,7 +131,7 @@ def make_report(
 
 
 def mark(recovery: Recovery) -> Mark:
-    """Say in the picture what was done, and what it cost."""
+    """Return the chart annotation that names a fault and the pause that it caused."""
     fault, pause = recovery.fault, recovery.longest_pause_ms
     did = "killed" if fault.kind == "SIGKILL" else "frozen"
     told = "" if pause is None else f"; the others pause {pause / 1000:.1f} s"
@@ -139,10 +139,10 @@ def mark(recovery: Recovery) -> Mark:
 
 
 def as_text(report: DemoReport) -> str:
-    """Return the report as a person reads it."""
+    """Format the report as human-readable text."""
     lines = [f"{report.steps} steps in {report.seconds:.0f} s"]
     if report.usual_step_ms is not None:
-        lines[0] += f", {report.usual_step_ms:.0f} ms each while nothing happens"
+        lines[0] += f", {report.usual_step_ms:.0f} ms per step without faults"
     for recovery in report.recoveries:
         lines += ["", *_recovery(recovery)]
     lines.append("")
@@ -153,7 +153,7 @@ def as_text(report: DemoReport) -> str:
         (step, loss), (others, theirs) = report.held_out[-1], report.data_parallel[-1]
         lines += ["", f"held-out loss after {step} steps of each replica: {loss:.3f}; plain data parallel "
                   f"training, after {others}: {theirs:.3f}"]  # fmt: skip
-    lines += ["", f"steps per second, and the loss: {report.picture}", f"logs: {report.folder}"]
+    lines += ["", f"chart of steps per second and loss: {report.picture}", f"logs: {report.folder}"]
     return "\n".join(lines)
 
 
@@ -162,8 +162,8 @@ def _recovery(r: Recovery) -> list[str]:
     what = "killed" if fault.kind == "SIGKILL" else "frozen with its keeper"
     head = f"{fault.kind}: {fault.victim} was {what} in quorum {fault.epoch}; ms since then:"
     rows: list[tuple[str, float | None]] = [
-        ("the first survivor gives up the quorum", r.detected_ms),
-        ("nothing is in flight any more", r.aborted_ms),
+        ("the first survivor aborts the quorum", r.detected_ms),
+        ("no collective is in flight", r.aborted_ms),
         (f"quorum {r.epoch or '?'} is agreed on", r.epoch_ms),
         ("the process groups are configured", r.configured_ms),
         ("every survivor has committed a step", r.first_commit_ms),
@@ -172,17 +172,17 @@ def _recovery(r: Recovery) -> list[str]:
     lines.append(f"    {_pauses(r.pause_ms)} pause of the survivors, step to step; "
                  f"{r.repeated_steps} attempts at a step were repeated")  # fmt: skip
     if r.back is None:
-        return [*lines, "  it did not come back"]
+        return [*lines, f"  {fault.victim} did not rejoin"]
     since = "SIGCONT" if fault.thawed_at is not None else "the fault"
     lines.append(f"  back in quorum {r.back.epoch}; ms since {since}:")
     size = f"{r.back.healed_bytes / 1e6:.1f} MB"
     rows = [
         ("the new process is ready to join", r.back.started_ms),
-        ("it asks for the live state", r.back.healing_ms),
+        ("it requests the live state", r.back.healing_ms),
         (f"it is healed ({size} in {1000 * r.back.heal_s:.0f} ms)", r.back.healed_ms),
         ("it has committed a step", r.back.first_commit_ms),
     ]
-    return [*lines, *_rows(rows), f"    {_pauses(r.back.pause_ms)} pause of the others while it joined"]
+    return [*lines, *_rows(rows), f"    {_pauses(r.back.pause_ms)} pause of the survivors while it joined"]
 
 
 def _rows(rows: list[tuple[str, float | None]]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Run the demo: groups train, one of them is killed, one is frozen and thawed, and all train again."""
+"""Run the demo: replica groups train, one is killed, another is frozen and resumed, and both rejoin."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from ftkit.lab.job import LocalJob, Setup
 from ftkit.lab.journal import Line
 
 PATIENCE_S = 60.0
-"""How long the demo waits for the next thing that should happen."""
+"""The number of seconds that the demo waits for the next expected event."""
 CALM_S = 1.0
-"""All train together for so long before a fault, so that what it costs can be told from what was before."""
+"""The seconds for which all groups must train together before a fault, so that its cost can be isolated."""
 
 
 def stage(
@@ -27,30 +27,30 @@ def stage(
     freeze: bool = True,
     local: bool = False,
 ) -> list[Fault]:
-    """Return the faults of a demo; who and when follow from the seed, and each strikes another group."""
+    """Return the faults of a demo. The seed picks times and victims; each fault hits a different group."""
     rng = random.Random(seed)
     at, faults = 0.0, []
     kinds = ["kill-in-round" if local else "kill"] * kill + ["freeze"] * freeze
     for kind, victim in zip(kinds, rng.sample(range(groups), len(kinds)), strict=True):
         at += seconds * rng.uniform(0.1, 0.3)
-        # The others must have gone on without it before it is thawed.
+        # The freeze must last long enough for the other groups to continue without the victim.
         lasting = lease_ttl * rng.uniform(3.0, 4.0) if kind == "freeze" else 0.0
         faults.append(Fault(at=at, kind=kind, victim=victim, lasting=lasting))
     return faults
 
 
 class ShownJob(LocalJob):
-    """A local job whose news are shown."""
+    """A local job that shows its events on a display."""
 
     def __init__(self, setup: Setup, display: Display) -> None:
         super().__init__(setup)
         self._display = display
         self._narrator = Narrator()
         self._apart_at = 0.0
-        """When they last did not train together."""
+        """The last time at which the groups were not all training together."""
 
     def look(self) -> list[Line]:
-        """Look at the job, and show what is new."""
+        """Poll the job, display the new events, and return the new journal lines."""
         lines, now = super().look(), time.monotonic()
         for line in lines:
             text = self._narrator.tell(line)
@@ -62,11 +62,11 @@ class ShownJob(LocalJob):
         return lines
 
     def ready_for(self, fault: Fault) -> bool:
-        """Say whether all have trained together for a moment."""
+        """Return True if all groups have trained together for at least `CALM_S` seconds."""
         return time.monotonic() - self._apart_at >= CALM_S
 
     def play(self, faults: list[Fault], seconds: float) -> None:
-        """Run the job from its start to its end, at least so long."""
+        """Start the job, inject the faults, and stop the job after at least `seconds` seconds."""
         with self:
             self.start()
             self.gather(PATIENCE_S)
@@ -75,4 +75,4 @@ class ShownJob(LocalJob):
             self.gather(PATIENCE_S)
             until = max(begun + seconds, time.monotonic() + 0.1 * seconds)
             self.wait(lambda: time.monotonic() >= until, 2 * seconds)
-            self._display.note(self.trouble or "that is all: asking all groups to leave", time.monotonic())
+            self._display.note(self.trouble or "demo finished: asking all groups to leave", time.monotonic())

@@ -1,1 +1,1 @@
-"""Whether a job kept its promises, as its logs tell."""
+"""The history checker ("oracle"), which verifies ftkit's guarantees against the journals of a job."""

@@ -1,4 +1,4 @@
-"""Run all checks over the history of a job, and put the outcome into words."""
+"""Run all checks over the history of a job, and format the result."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from ftkit.lab.oracle.outcome import Outcome
 from ftkit.lab.oracle.samples import samples_once
 
 SHOWN = 5
-"""Violations of one check that a report shows."""
+"""The maximum number of violations that a report shows for each check."""
 
 
 class Judgement(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of all checks."""
 
     ok: bool
-    """Nothing was found, and something was looked at."""
+    """Whether at least one step was committed and no check failed."""
     num_violations: int
     steps: int
-    """Committed steps of the surviving lineage."""
+    """The number of committed steps that the final state descends from (see `History.lineage`)."""
     replicas: tuple[str, ...]
     processes: int
     faults: int
@@ -30,7 +30,7 @@ class Judgement(msgspec.Struct, frozen=True, kw_only=True):
 def judge(
     history: History, *, max_pause_s: float | None = None, min_replicas: int = 1, strict: bool = False
 ) -> Judgement:
-    """Run all checks; with `strict` a check that had nothing to look at fails too."""
+    """Run all checks on a history. With `strict`, a check that had no data to examine also fails."""
     if history.trains_locally:
         data = [local.no_step_undone(history), local.all_is_sent_once(history)]
     else:
@@ -61,7 +61,7 @@ def judge(
 
 
 def as_text(judgement: Judgement) -> str:
-    """Return a report for a person: what was checked, how much of it, and the first violations."""
+    """Format a report that lists each check, how much data it examined, and its first violations."""
     lines = []
     for o in judgement.outcomes:
         state = "FAILED" if o.violations else "ok" if o.checked else "-"
@@ -70,10 +70,10 @@ def as_text(judgement: Judgement) -> str:
         if len(o.violations) > SHOWN:
             lines.append(f"            and {len(o.violations) - SHOWN} more")
     if not judgement.steps:
-        end = "there is no committed step: nothing was proven"
+        end = "no step was committed, so nothing was proven"
     elif judgement.num_violations:
         end = f"{judgement.num_violations} violations"
     else:
-        end = "no violation" if judgement.ok else "no violation, but not all was checked (--strict)"
+        end = "no violation" if judgement.ok else "no violation, but some checks had no data (--strict)"
     who = f"{len(judgement.replicas)} replica groups, {judgement.processes} processes"
     return "\n".join([*lines, f"{end}; {judgement.steps} steps, {who}"])

@@ -1,7 +1,8 @@
-"""Decide from the lines of all trainers what became of each inner step of local training (L1, L2).
+"""Check that local training neither loses nor duplicates an inner step (invariants L1 and L2).
 
-Pure. A number in the model counts the steps that it has learnt from, and is averaged like the weights. What
-it says more than the global parameters is what this member has yet to send.
+These are pure functions of the history. The model contains a counter of the steps that it has learned from,
+which is averaged like the weights. The difference between a replica's counter and the counter in the global
+parameters is the progress that the replica has not sent yet.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ftkit.lab.oracle.outcome import Check, Outcome
 
 
 def no_step_undone(history: History) -> Outcome:
-    """L1: between two merges a model gains one step at a time, and loses none to anybody's death."""
+    """Check L1: between two merges, a model gains one step at a time and loses none when a peer dies."""
     check, count = Check("no inner step is undone"), 0
     for life in history.lives:
         for before, line in _pairs(life):
@@ -24,15 +25,16 @@ def no_step_undone(history: History) -> Outcome:
             gained = _unsent(line) - _unsent(before)
             if line.version == before.version and not _near(gained, 1.0, line):
                 check.complain(
-                    line, f"{life.name} holds {gained:+.2f} steps of its own after another one, not +1"
+                    line, f"{life.name} gained {gained:+.2f} unsent steps in one inner step, not +1"
                 )
     return check.outcome(count, "inner steps", "no inner step is logged (train with --sync-every)")
 
 
 def all_is_sent_once(history: History) -> Outcome:
-    """L2: a round moves the global parameters by exactly what its members do not hold back any more.
+    """Check L2: a round moves the global parameters by exactly the progress that its members sent.
 
-    That is the mean of what they have sent, weighted by the same: each step counts as much as any other.
+    The expected change is the mean of the step counts that the members sent, weighted by those counts, so
+    that every step has the same weight.
     """
     sent: dict[Version, dict[str, float]] = defaultdict(dict)
     for life in (life for life in history.lives if life.rank == 0):
@@ -42,20 +44,20 @@ def all_is_sent_once(history: History) -> Outcome:
     rounds = {line.state: line for life in history.lives for line in life.commits if life.rank == 0}
     check, count = Check("what was learnt is sent once"), 0
     for before, line in itertools.pairwise(history.lineage()):
-        told = sent.get(line.state, {})
-        total = sum(told.values())
-        if set(told) != set(line.members) or line.step != before.step + 1 or not total:
-            continue  # one who died in it has not told
+        amounts = sent.get(line.state, {})
+        total = sum(amounts.values())
+        if set(amounts) != set(line.members) or line.step != before.step + 1 or not total:
+            continue  # For example, a member died during the round and did not log what it sent.
         count += 1
-        moved, mean = line.shared - before.shared, sum(steps * steps for steps in told.values()) / total
+        moved, mean = line.shared - before.shared, sum(steps * steps for steps in amounts.values()) / total
         if not _near(moved, mean, line):
-            text = f"round {line.step} has moved all by {moved:.2f} steps, not {mean:.2f}"
+            text = f"round {line.step} moved the global state by {moved:.2f} steps, not {mean:.2f}"
             check.complain(rounds[line.state], text)
-    return check.outcome(count, "rounds", "no round has told what its members have sent")
+    return check.outcome(count, "rounds", "no round logged what its members sent")
 
 
 def _pairs(life: Life) -> list[tuple[Line, Line]]:
-    """Return each two successive inner steps of a process, but for those between which it was healed."""
+    """Return the pairs of consecutive inner steps of a process, except pairs with a heal in between."""
     found: list[tuple[Line, Line]] = []
     before: Line | None = None
     for line in life.lines:
@@ -73,5 +75,5 @@ def _unsent(line: Line) -> float:
 
 
 def _near(found: float, expected: float, line: Line) -> bool:
-    """Compare numbers that were rounded on their way: means of whole ones."""
+    """Compare two step counts with a tolerance, because averaging integers introduces rounding errors."""
     return abs(found - expected) <= 0.01 + 1e-5 * abs(line.learnt)

@@ -1,4 +1,4 @@
-"""What a check has to say: how much it looked at, and which promises were broken where."""
+"""The result types of a check: how much data it examined, and which guarantees were violated where."""
 
 from __future__ import annotations
 
@@ -8,40 +8,40 @@ from ftkit.lab.journal import Line
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """One broken promise and where it shows."""
+    """One violated guarantee, and the journal line that shows the violation."""
 
     where: str
     text: str
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What a check looked at and what it found."""
+    """The result of one check: what it examined and which violations it found."""
 
     name: str
     looked_at: str
-    """How much was checked, or why nothing was."""
+    """A description of how much data was checked, or of why nothing was checked."""
     checked: bool = True
     violations: tuple[Violation, ...] = ()
 
     @property
     def ok(self) -> bool:
-        """Whether something was checked and nothing found."""
+        """Whether the check had data to examine and found no violation."""
         return self.checked and not self.violations
 
 
 class Check:
-    """Collects the promises that one check has found broken."""
+    """A collector for the violations that one check finds."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._violations: list[Violation] = []
 
     def complain(self, line: Line, text: str) -> None:
-        """Note a broken promise, and the line in which it shows."""
+        """Record a violation together with the journal line that shows it."""
         self._violations.append(Violation(line.where, text))
 
     def outcome(self, count: int, of_what: str, nothing: str = "no step was committed") -> Outcome:
-        """Return the outcome; with nothing counted the reason is `nothing`."""
+        """Return the outcome of the check. If it examined no data, `nothing` is reported as the reason."""
         checked = count > 0 or bool(self._violations)
         looked_at = f"{count} {of_what}" if checked else nothing
         return Outcome(

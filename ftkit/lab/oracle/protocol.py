@@ -1,7 +1,7 @@
-"""Decide from the lines of all trainers whether members agreed as the protocol promises (I1 to I4).
+"""Check the journals of all trainers against the protocol's agreement guarantees (invariants I1 to I4).
 
-Pure: the history goes in, the outcome of each check comes out. Clocks of different machines are never
-compared. A check that found nothing to look at says so and is no success.
+Each check is a pure function from the history to an outcome. Clocks of different hosts are never compared. A
+check that has no data to examine reports that, and does not count as passed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ftkit.lab.oracle.outcome import Check, Outcome
 
 
 def readable(history: History) -> Outcome:
-    """What was written can be read; a line torn by the death of its writer is none that anybody relied on."""
+    """Check that all journal lines parse. A line truncated by a crash is allowed: nothing relied on it."""
     check, torn = Check("the log is whole"), 0
     for cut in history.cuts:
         if cut.type == TORN:
@@ -24,27 +24,27 @@ def readable(history: History) -> Outcome:
         else:
             check.complain(cut, f"unreadable: {cut.error}")
     what = f"lines of {len(history.files)} files, {len(history.lives)} processes"
-    return check.outcome(history.num_lines, what + (f", {torn} torn" if torn else ""), "there is no line")
+    return check.outcome(history.num_lines, what + (f", {torn} torn" if torn else ""), "the log is empty")
 
 
 def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
-    """I1: whoever stands at one version holds the same bits.
+    """Check I1: all replicas at the same version hold bit-identical state.
 
-    A version was compared when so many replica groups have told its hash.
+    A version counts as compared when at least `tellers` replica groups have logged its hash.
     """
     check, compared = Check("one state per version"), []
     known: dict[tuple[Version, int], dict[str, list[Line]]] = defaultdict(lambda: defaultdict(list))
     for line in (line for life in history.lives for line in life.lines if line.sha256):
-        # Before the first step each has weights of its own; a half written state has no version.
+        # Before the first step, each replica has its own weights. A partly written state has no version.
         if line.state.step > 0 and line.state.epoch > 0:
             known[line.state, line.rank][line.sha256].append(line)
     for (version, _), by in sorted(known.items()):
         if len({line.replica for lines in by.values() for line in lines}) >= tellers:
             compared.append(version)
         if len(by) > 1:
-            told = sorted((lines[0] for lines in by.values()), key=lambda line: line.where)
-            text = ", ".join(f"{line.replica} {line.sha256[:12]} ({line.where})" for line in told)
-            check.complain(told[1], f"version {version} names {len(by)} states: {text}")
+            logged = sorted((lines[0] for lines in by.values()), key=lambda line: line.where)
+            text = ", ".join(f"{line.replica} {line.sha256[:12]} ({line.where})" for line in logged)
+            check.complain(logged[1], f"version {version} has {len(by)} different states: {text}")
     what = f"versions compared between replicas, of {len(known)} with a hash"
     what += f", the last {compared[-1]}" if compared else ""
     return check.outcome(
@@ -53,13 +53,13 @@ def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
 
 
 def steps_rise_by_one(history: History) -> Outcome:
-    """Each process commits step after step but for its heals; the surviving lineage has no gap."""
+    """Check that each process commits consecutive steps between heals, and that the lineage has no gap."""
     check = Check("committed steps rise by one")
     for life in history.lives:
         at: int | None = None
         for line in life.lines:
             if line.kind in ("healed", "settled"):
-                # In local training events count votes, and not each of these is a round.
+                # In local training, the step of an event counts votes, and not every vote is a round.
                 at = None if history.trains_locally else line.step
             elif line.committed:
                 if at is not None and line.step != at + 1:
@@ -77,15 +77,15 @@ def steps_rise_by_one(history: History) -> Outcome:
 
 
 def quorums_rise(history: History) -> Outcome:
-    """A process never goes back to an earlier quorum, and its successor begins in a later one."""
-    # A round of local training may be merged while the next quorum forms already.
+    """Check that a process never returns to an earlier quorum, and that a restart begins in a later one."""
+    # In local training, a round may be merged while the next quorum is already forming.
     types = ("step",) if history.trains_locally else ("draw", "step", "event")
     check, count = Check("quorums only rise"), 0
     last: dict[tuple[str, int], Line] = {}
     for life in history.lives:
-        told = [line for line in life.lines if line.epoch > 0 and line.type in types]
-        count += len(told)
-        for before, line in itertools.pairwise(told):
+        logged = [line for line in life.lines if line.epoch > 0 and line.type in types]
+        count += len(logged)
+        for before, line in itertools.pairwise(logged):
             if line.epoch < before.epoch:
                 check.complain(line, f"{life.name} is in quorum {line.epoch} after {before.epoch}")
         if life.commits:
@@ -98,7 +98,7 @@ def quorums_rise(history: History) -> Outcome:
 
 
 def agreement(history: History) -> Outcome:
-    """I2: a quorum has one list of members, and only members commit in it."""
+    """Check I2: each quorum has one list of members, and only those members commit in it."""
     check = Check("one list of members per quorum")
     first: dict[int, Line] = {}
     for line in history.commits_of_all:
@@ -112,11 +112,11 @@ def agreement(history: History) -> Outcome:
 
 
 def no_superseded_commit(history: History) -> Outcome:
-    """I3: once a later quorum has committed, an earlier one does not go on.
+    """Check I3: an earlier quorum does not continue after a later quorum has committed.
 
-    All members of a quorum vote for its last step before any of them enters a later one, which therefore
-    goes on at that step, or repeats it when none of those who read the vote is left. No clock is needed.
-    Only a job that is resumed from a checkpoint goes back further.
+    All members of a quorum vote on its last step before any of them enters a later quorum. The later quorum
+    therefore continues from that step, or repeats it if no member that saw the result of the vote survives.
+    The check needs no clock. Only a job that resumes from a checkpoint goes back further.
     """
     check = Check("nobody commits in a superseded quorum")
     steps: dict[int, list[Line]] = defaultdict(list)
@@ -130,7 +130,7 @@ def no_superseded_commit(history: History) -> Outcome:
             if _is_resumed(*began_with[quorum_id], low.step):
                 highest = None
             else:
-                text = f"although quorum {quorum_id} had gone on at step {low.step} ({low.where})"
+                text = f"although quorum {quorum_id} had continued at step {low.step} ({low.where})"
                 check.complain(highest, f"step {highest.step} is committed in quorum {highest.epoch}, {text}")
         if highest is None or high.step >= highest.step:
             highest = high
@@ -138,7 +138,7 @@ def no_superseded_commit(history: History) -> Outcome:
 
 
 def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Version]]]:
-    """Return for each quorum what its members came with: checkpoints, and states of earlier quorums."""
+    """Return, for each quorum, the versions its members entered with: (checkpoints, earlier live states)."""
     found: dict[int, tuple[list[Version], list[Version]]] = defaultdict(lambda: ([], []))
     for life in history.lives:
         before, checkpoint = None, life.checkpoint
@@ -152,9 +152,9 @@ def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Ve
 
 
 def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -> bool:
-    """Say whether a quorum may begin with this step: from a checkpoint, or from a survivor's newer state.
+    """Return True if a checkpoint, or a survivor's newer state, explains the first step of a quorum.
 
-    Nobody in it may have given up a state that was newer than the checkpoint.
+    No member of the quorum may have discarded a state that was newer than the checkpoint.
     """
     newest = max(checkpoints, default=None)
     given_up = [state for state in states if newest is not None and state > newest and state.step >= first]
@@ -162,7 +162,7 @@ def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -
 
 
 def enough_members(history: History, min_replicas: int) -> Outcome:
-    """No step is committed by fewer replica groups than agreed."""
+    """Check that no step is committed by fewer than `min_replicas` replica groups."""
     check, commits = Check(f"at least {min_replicas} members"), history.commits_of_all
     for line in commits:
         if len(line.members) < min_replicas:

@@ -1,4 +1,7 @@
-"""Decide whether trainers lived on, and how long they waited. Pure; it compares no clocks of two machines."""
+"""Check that trainers survived the faults of their peers, and measure how long they waited.
+
+These are pure functions of the history. Clocks of different hosts are never compared.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +17,11 @@ from ftkit.lab.journal import Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
 DEADLY = frozenset({"SIGKILL", "raise"})
-"""Kinds of fault after which a process ends with an error, or without a last word."""
+"""The fault kinds after which a process exits with an error or without writing an `end` line."""
 
 
 def survivors_stay(history: History) -> Outcome:
-    """No trainer ends with an error, and none ends without a word that nobody killed."""
+    """Check that no trainer exits with an error, or without an `end` line, unless a fault explains it."""
     check = Check("survivors never end with an error")
     killed = {fault.pid: fault for fault in history.faults if fault.kind in DEADLY}
     count: Counter[str] = Counter()
@@ -27,54 +30,54 @@ def survivors_stay(history: History) -> Outcome:
         if end is not None and not end.error:
             continue
         if _turned_away(life):
-            count["newcomers turned away by a full etcd"] += 1
+            count["could not join because etcd was full"] += 1
         elif life.pid in killed:
-            count["ended on purpose"] += 1
+            count["ended by an injected fault"] += 1
         elif any(_takes_along(other, life, killed.get(other.pid)) for other in history.lives):
-            count["with another rank of their group"] += 1
+            count["ended with another rank of their group"] += 1
         elif end is not None:
             check.complain(end, f"{life.name} ended with {end.error}")
         elif history.over:
-            text = f"{life.name} has ended without a word, and no fault accounts for it"
+            text = f"{life.name} exited without an `end` line, and no fault explains it"
             check.complain(life.lines[-1], text)
         else:
-            count["without a last word (killed, or still running: no fault lines tell)"] += 1
+            count["without an `end` line (killed or still running; no fault is logged)"] += 1
     what = ", ".join(["processes", *(f"{num} {how}" for how, num in count.items())])
-    return check.outcome(len(history.lives), what, "there is no process")
+    return check.outcome(len(history.lives), what, "no process is logged")
 
 
 def _turned_away(life: Life) -> bool:
-    """Say whether it never was a member: a full etcd takes no newcomer, until an operator has made room."""
+    """Return True if etcd was full and refused the process, which cannot join until space is freed."""
     was_member = any(line.type == "step" or line.kind == "epoch" for line in life.lines)
     return not was_member and life.end is not None and life.end.error.startswith("EtcdNoSpace(")
 
 
 def _takes_along(dead: Life, life: Life, fault: Line | None) -> bool:
-    """Say whether a process ended because another rank of its group had: they live and die together.
+    """Return True if `life` exited because `dead`, another rank of its group, did: ranks fail together.
 
-    Without a fault line, a rank that has gone silent before accounts for the error of another.
+    If there is no fault line, a rank that stopped logging earlier explains the error of another rank.
     """
     if dead.replica != life.replica or dead.rank == life.rank:
         return False
     if fault is not None:
-        # A last word comes after the fault that it is due to.
+        # An `end` line must come after the fault that caused it.
         return life.since <= fault.monotonic and life.until >= (fault.monotonic if life.end else dead.since)
     return dead.end is None and life.end is not None and life.since <= dead.until <= life.until
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
-    """The time between two commits of one process, without the time that it was stopped itself."""
+    """The time between two commits of one process, excluding any time for which it was suspended."""
 
     seconds: float
     replica: str
     since: float
     until: float
     line: Line
-    """With which it ended."""
+    """The journal line that ended the pause."""
 
 
 def pauses(history: History) -> list[Pause]:
-    """Return the time between each two commits of each process, also from the last to its end."""
+    """Return the pauses between consecutive commits of each process, and from its last commit to its exit."""
     stops = _stops(history)
     found = []
     for life in history.lives:
@@ -88,7 +91,7 @@ def pauses(history: History) -> list[Pause]:
 
 
 def _stops(history: History) -> list[tuple[int, float, float]]:
-    """Return (pid, since, until) of each process that was stopped for a while."""
+    """Return (pid, since, until) for each period in which a process was suspended by SIGSTOP."""
     found, since = [], dict[int, float]()
     for fault in history.faults:
         if fault.kind == "SIGSTOP":
@@ -99,7 +102,7 @@ def _stops(history: History) -> list[tuple[int, float, float]]:
 
 
 def waits_bounded(history: History, max_pause_s: float | None) -> Outcome:
-    """No process waits longer than allowed for its next commit."""
+    """Check that no process waits longer than `max_pause_s` for its next commit."""
     check, found = Check("waits are bounded"), pauses(history)
     for pause in found:
         if max_pause_s is not None and pause.seconds > max_pause_s:
@@ -112,10 +115,10 @@ def waits_bounded(history: History, max_pause_s: float | None) -> Outcome:
 
 
 def longest_pauses(pauses: Sequence[Pause], strikes: Sequence[tuple[float, str]]) -> list[float]:
-    """Return for each fault, given as its time and its victim, the longest pause of all but the victim.
+    """Return, for each (time, victim) fault, the longest pause of any replica other than the victim.
 
-    A pause is due to the first fault that struck during it, else to the last one before it. The faults must
-    be in the order of time.
+    A pause is attributed to the first fault that occurred during it, or otherwise to the last fault before
+    it. The faults must be sorted by time.
     """
     longest, times = [0.0] * len(strikes), [at for at, _ in strikes]
     for pause in pauses:
