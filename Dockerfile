@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# ftkit and the examples, on CPU. For GPUs: docker build --build-arg TORCH_INDEX=https://pypi.org/simple .
+# This image contains ftkit and the examples, with torch for CPUs. For GPUs: docker build --build-arg TORCH_INDEX=https://pypi.org/simple .
 FROM python:3.12-slim
 
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
@@ -7,7 +7,7 @@ ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=igno
 
 WORKDIR /app
 
-# What is large and changes seldom comes first. The index's own build of the pinned release (2.x.y+cpu) is preferred.
+# Install the large dependencies first, so that Docker caches them. pip prefers the index's build of torch (2.x.y+cpu).
 COPY constraints.txt ./
 RUN pip install -c constraints.txt --extra-index-url "$TORCH_INDEX" \
     torch numpy etcd3 grpcio msgspec protobuf safetensors tenacity xxhash rich

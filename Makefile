@@ -1,17 +1,17 @@
-# Everything a fresh clone needs: each target sets up a virtual environment of its own, once.
+# The targets work in a fresh clone. The first one that you run creates the virtual environment.
 #
-#   make test    run the quick tests        make demo    see a job survive the loss of a replica
-#   make check   lint, types and tests      make clean   remove what these made
+#   make test    run the quick tests        make demo    watch a job survive the loss of a replica
+#   make check   lint, types and tests      make clean   remove the environments and build output
 #   make check-all  the check, plus the tests that install packages or repeat a scenario, plus `make timing`
 #   make timing  the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
-#   make docs    build/site: these pages and the API reference, as a site
-#   make chaos   each fault alone with 2, 3 and 5 groups, 100 kills, three etcds, five seeds; proven from the logs
-#   make soak    the same for MINUTES=30, with a fault every few seconds and one SEED
-#   make newest  the check with the newest release of every dependency, in an environment of its own
-#   make emulated the tests for GPUs without one, on an emulated device, with TORCH=2.15.0 for CUDA (gigabytes)
-#   make release build the package, try it in a clean environment, and leave it in dist/ to be uploaded
+#   make docs    build the manual and the API reference into build/site
+#   make chaos   inject each fault into 2, 3 and 5 groups, then 100 kills, etcd faults and five seeds; verify the logs
+#   make soak    inject a fault every few seconds for MINUTES=30, chosen by SEED
+#   make newest  run the check with the newest release of every dependency, in a separate environment
+#   make emulated run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
+#   make release build the package, test it in a clean environment, and leave it in dist/ for upload
 #
-# PYTHON=python3.12 chooses the interpreter; ARGS="-k name" goes on to pytest, the demo or the chaos.
+# PYTHON=python3.12 chooses the interpreter; ARGS="-k name" is passed to pytest, the demo or the chaos script.
 
 PYTHON ?= python3
 VENV   ?= .venv
@@ -30,9 +30,9 @@ help:
 
 venv: $(STAMP)
 
-# Only rebuilt when the dependencies change; a failed installation leaves no stamp and is taken up again.
-# Compiled here, since Python may have been told to write no bytecode: on all cores, while pip would take one, and
-# without the packages' own tests. What does not compile is for a newer Python, and never imported.
+# The environment is rebuilt only when the dependencies change. A failed installation leaves no stamp, so it is retried.
+# Bytecode is compiled here because Python may be configured not to write it. compileall uses all cores, unlike pip,
+# and skips the packages' tests. Files that fail to compile target a newer Python and are never imported.
 $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and "ftkit needs Python 3.10 or newer; try: make PYTHON=python3.12")'
 	@echo "Setting up $(VENV) with $$($(PYTHON) --version); torch is large, so the first time takes minutes ..."
@@ -72,7 +72,7 @@ newest:
 	rm -rf .venv-newest
 	@$(MAKE) check VENV=.venv-newest PINS=/dev/null
 
-# With === pip takes no build for CPUs, whose version has a suffix.
+# `===` excludes torch's CPU build, whose version has the suffix +cpu.
 emulated:
 	@mkdir -p build && echo 'torch===$(TORCH)' >build/torch.txt
 	@$(MAKE) venv VENV=.venv-$(TORCH) PINS=build/torch.txt

@@ -1,15 +1,15 @@
-# Three etcd members and three replica groups that train a small language model. Any of them may be killed:
+# This file starts three etcd servers and three replicas that train a small language model. You can kill any of them:
 #
 #   docker compose up --build
-#   docker compose kill trainer-2              # a machine is lost; the others go on
-#   docker compose up -d trainer-2             # it comes back and receives the live weights from both others
-#   docker compose stop trainer-1              # SIGTERM: it leaves at a step boundary, no step is lost
+#   docker compose kill trainer-2              # simulate a lost machine; the other replicas continue
+#   docker compose up -d trainer-2             # the replica rejoins and receives the weights from its peers
+#   docker compose stop trainer-1              # SIGTERM: the replica leaves after its step, and no step is lost
 #   docker compose kill etcd-1                 # two of three etcd members are enough; no step is lost
-#   docker compose up -d etcd-1                # and it catches up
-#   docker compose up -d --scale trainer=2     # two more replica groups join; --scale trainer=0: they leave in order
+#   docker compose up -d etcd-1                # the etcd server catches up
+#   docker compose up -d --scale trainer=2     # add two replicas; --scale trainer=0 removes them gracefully
 #   docker compose run --rm ftkit status       # or: watch, drain trainer-0, doctor
 #
-# http://127.0.0.1:8275 shows all of it live.
+# The dashboard is at http://127.0.0.1:8275.
 
 name: ftkit
 
@@ -18,7 +18,7 @@ x-etcd: &etcd
   restart: unless-stopped
   stop_grace_period: 10s
   healthcheck:
-    # A linearizable read: healthy means that there is a leader.
+    # This is a linearizable read, so it succeeds only if the cluster has a leader.
     test: ["CMD", "/usr/local/bin/etcdctl", "--endpoints=http://127.0.0.1:2379", "endpoint", "health"]
     interval: 2s
     timeout: 5s
@@ -31,30 +31,30 @@ x-ftkit: &ftkit
   environment: &settings
     FTKIT_ETCD: http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
     FTKIT_JOB: ${FTKIT_JOB:-compose}
-    # When training has finished, `up` ends at once: to train anew, export FTKIT_RUN_ID=2, or take down -v first.
+    # After training has finished, new trainers exit at once. To train again, export FTKIT_RUN_ID=2 or run `down -v`.
     FTKIT_RUN_ID: ${FTKIT_RUN_ID:-}
-    # Members prove to each other that they belong to the job. Left empty, the first of them makes a token and
-    # keeps it in etcd, where whoever can read etcd can read it. To choose one: export FTKIT_TOKEN=$(openssl rand -hex 16)
+    # The replicas authenticate each other with this token. If it is empty, the first replica generates a token and
+    # stores it in etcd, where any client can read it. To set your own: export FTKIT_TOKEN=$(openssl rand -hex 16)
     FTKIT_TOKEN: ${FTKIT_TOKEN:-}
     FTKIT_MIN_REPLICAS: "1"
     # The first step waits up to a minute for all three trainers. Later steps need only FTKIT_MIN_REPLICAS.
     FTKIT_EXPECTED_REPLICAS: "3"
     OMP_NUM_THREADS: "1"
-    # FTKIT_BIND is left out: since etcd is not on loopback, a member listens on, and advertises, the address of the
-    # interface that leads to etcd, which is the container's own.
+    # FTKIT_BIND is not needed. etcd is not on loopback, so each replica listens on and advertises the address of the
+    # interface that reaches etcd, which is the container's address.
 
 x-trainer: &trainer
   <<: *ftkit
-  # 2000 steps of at least 0.1 s: some minutes in which to break things.
+  # 2000 steps of at least 0.1 s leave a few minutes in which to inject faults.
   command:
     - python
     - scripts/train_lm.py
     - --steps=${STEPS:-2000}
     - --step-time=${STEP_TIME:-0.1}
     - --hash
-  # Not "always": a run that is finished exits 0 and stays away.
+  # A trainer that has finished exits with code 0 and must not be restarted, so this is not "always".
   restart: on-failure
-  # Time to finish the step, tell the others and leave.
+  # This gives a replica time to finish its step and leave the job.
   stop_grace_period: 60s
   shm_size: 256mb
   depends_on: &etcd-is-healthy
@@ -123,12 +123,12 @@ services:
     <<: *trainer
     environment: {<<: *settings, FTKIT_REPLICA_ID: trainer-2}
 
-  # As many more as `--scale trainer=N` says; each takes the name of its container.
+  # `--scale trainer=N` adds N replicas, which are named after their containers.
   trainer:
     <<: *trainer
     deploy: {replicas: 0}
 
-  # Published to this machine alone, since it asks for no password. From elsewhere: ssh -L 8275:127.0.0.1:8275 HOST
+  # The dashboard has no password, so it is published only on loopback. For remote access: ssh -L 8275:127.0.0.1:8275 HOST
   dashboard:
     <<: *ftkit
     entrypoint: [ftkit]
@@ -137,7 +137,7 @@ services:
     restart: unless-stopped
     depends_on: *etcd-is-healthy
 
-  # Not started by `up`: docker compose run --rm ftkit <command>
+  # `up` does not start this service. Use: docker compose run --rm ftkit <command>
   ftkit:
     <<: *ftkit
     profiles: [tools]

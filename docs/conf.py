@@ -1,6 +1,6 @@
-"""How `make docs` makes a site of the pages as they are, and of the docstrings of all public names.
+"""Configure the site that `make docs` builds from the pages and the public docstrings.
 
-The README is the front page. A link that leads nowhere, or a page that is missing in the menu, ends it.
+The README is the front page. The build fails on a broken link or a page that is missing from the menu.
 """
 
 from typing import TYPE_CHECKING
@@ -10,45 +10,51 @@ if TYPE_CHECKING:
 
 MENU = """
 ```{toctree}
-:caption: Begin
+:caption: Tutorial
 :hidden:
 docs/first-hour
 docs/first-script
+```
+```{toctree}
+:caption: Guides
+:hidden:
 docs/porting
+docs/data
+docs/checkpoints
+docs/loops
+docs/changing-models
 docs/lightning
 docs/transformers
 docs/torchft
-docs/compared
-```
-```{toctree}
-:caption: Train
-:hidden:
-docs/data
+docs/nvidia-resiliency
 docs/sharding
 docs/gpus
 docs/local-training
-docs/loops
-docs/changing-models
-docs/options
-```
-```{toctree}
-:caption: Run it
-:hidden:
+docs/transport
 docs/operations
 docs/preemptible
-docs/settings
-docs/nvidia-resiliency
 docs/chaos
-docs/benchmarks
+docs/upgrading
 ```
 ```{toctree}
-:caption: Look inside
+:caption: Concepts
 :hidden:
-docs/api
+docs/concepts
+docs/compared
 ARCHITECTURE
-docs/transport
-CONTRIBUTING
+```
+```{toctree}
+:caption: Reference
+:hidden:
+docs/settings
+docs/options
+docs/cli
+docs/errors
+docs/api
+docs/glossary
+docs/benchmarks
 CHANGELOG
+CONTRIBUTING
 ```
 """
 
@@ -60,23 +66,23 @@ exclude_patterns = [".*", "build", "dist", "ftkit-demo*"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinxcontrib.mermaid"]
 myst_fence_as_directive = ["mermaid"]
-myst_heading_anchors = 4  # links to headings, as GitHub has them
+myst_heading_anchors = 4  # generate the same heading anchors as GitHub
 autodoc_member_order = "bysource"
 autodoc_typehints = "description"
-default_role = "code"  # docstrings are read in editors and terminals: there `name` is enough
+default_role = "code"  # single backticks mark code, which keeps docstrings readable in editors
 
-highlight_language = "text"  # of blocks that name none: commands, and what they print
+highlight_language = "text"  # for blocks without a language, which hold commands and their output
 html_title = "ftkit"
 html_theme = "furo"
 html_extra_path = ["site"]
 
 
 def finish_front_page(app: "Sphinx", page: str, source: list[str]) -> None:
-    """Add the menu, which GitHub could not show; the pictures lie beside the page."""
+    """Append the menu to the README, and point its images at their location in the site."""
     if page == root_doc:
         source[0] = source[0].replace('"docs/site/', '"') + MENU
 
 
 def setup(app: "Sphinx") -> None:
-    """Called by Sphinx."""
+    """Register the handler that adapts the README; Sphinx calls this function."""
     app.connect("source-read", finish_front_page)

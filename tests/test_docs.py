@@ -1,8 +1,9 @@
-"""The documents say what is true of the code: settings, commands, names, links, snippets.
+"""Check the documentation against the code: settings, commands, names, links and scripts.
 
-Run as a program, it writes the table in docs/settings.md anew.
+Run this file as a program to regenerate docs/settings.md and docs/cli.md.
 """
 
+import argparse
 import ast
 import importlib
 import inspect
@@ -11,6 +12,7 @@ import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,29 +20,28 @@ import yaml
 
 from ftkit.cli import main as cli
 from ftkit.config import FIELDS, Settings
+from transport import cli as transport_cli
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
 SETTINGS = ROOT / "docs/settings.md"
+CHECKPOINTS = ROOT / "docs/checkpoints.md"
 DOCUMENTS = sorted(
     path
     for path in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
     if "ftkit-demo" not in path.as_posix()
 )
-BEGIN = re.compile(r"<!-- settings: .* -->\n")
-END = "<!-- end of settings -->"
 
 INTERNAL_VARIABLES = {"FTKIT_REPLICA_INDEX"}
-"""Variables with our prefix that are no settings, and where they are explained."""
+"""The variables with ftkit's prefix that are not settings."""
 
 
-def split_settings() -> tuple[str, str, str]:
-    """Return the page's text before the table, the table, and the rest."""
-    text = SETTINGS.read_text(encoding="utf-8")
-    start = BEGIN.search(text)
-    assert start, "docs/settings.md has lost the mark where the table begins"
-    table, _, rest = text[start.end() :].partition(END)
-    return text[: start.end()], table.strip() + "\n", END + rest
+def split_generated(page: Path) -> tuple[str, str, str]:
+    """Return a page's text before its generated part, that part, and the rest."""
+    text = page.read_text(encoding="utf-8")
+    parts = re.fullmatch(r"(.*<!-- \w+: generated[^\n]*\n)(.*)(<!-- end of .*)", text, flags=re.S)
+    assert parts, f"{page.name} has lost the comments that mark its generated part"
+    return parts[1], parts[2].strip() + "\n", parts[3]
 
 
 def settings_table() -> str:
@@ -52,9 +53,55 @@ def settings_table() -> str:
     return "\n".join(lines) + "\n"
 
 
-def write_table() -> None:
-    before, _, after = split_settings()
-    SETTINGS.write_text(f"{before}\n{settings_table()}\n{after}", encoding="utf-8")
+def command_sections(parser: argparse.ArgumentParser, summary: str = "") -> Iterator[str]:
+    """Yield a section of docs/cli.md for the command, or for each of its subcommands."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for choice in action._choices_actions:
+                yield from command_sections(action.choices[choice.dest], choice.help)
+            return
+    setting_flags = {"--" + field.name.replace("_", "-") for field in FIELDS}
+    rows, settings = [], []
+    for action in parser._actions:
+        if action.dest == "help" or action.help == argparse.SUPPRESS:
+            continue
+        if parser.prog.startswith("ftkit") and is_setting(action, setting_flags):
+            settings.append(f"`{action.option_strings[0]}`")
+            continue
+        value = action.metavar or ("|".join(map(str, action.choices or ())) or action.dest.upper())
+        usage = f"{', '.join(action.option_strings)} {value if action.nargs != 0 else ''}".strip()
+        cells = (f"`{usage}`", " ".join(((action.help or "") % vars(action)).split()))
+        rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n")
+    text = f"## {parser.prog}\n\n{summary[0].upper()}{summary[1:]}.\n"
+    if rows:
+        text += "\n| argument | meaning |\n| --- | --- |\n" + "".join(rows)
+    if settings:
+        text += f"\nThe command accepts these [settings](settings.md): {', '.join(settings)}.\n"
+    yield text
+
+
+def is_setting(action: argparse.Action, flags: set[str]) -> bool:
+    """Return whether a flag is a setting, and not a command's own flag with the same name."""
+    return bool(flags & set(action.option_strings)) and any(
+        field.help in (action.help or "").replace("%%", "%") for field in FIELDS
+    )
+
+
+def command_reference() -> str:
+    """Return the generated part of docs/cli.md."""
+    sections = []
+    for name, summary in cli.COMMANDS.items():
+        sections += command_sections(subcommand(name), summary)
+    return "\n".join([*sections, *command_sections(transport_cli.build_parser())])
+
+
+GENERATED = {SETTINGS: settings_table, ROOT / "docs/cli.md": command_reference}
+
+
+def write_generated() -> None:
+    for page, generate in GENERATED.items():
+        before, _, after = split_generated(page)
+        page.write_text(f"{before}\n{generate()}\n{after}", encoding="utf-8")
 
 
 def blocks(text: str) -> str:
@@ -68,14 +115,36 @@ def python_snippets(path: Path) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```", path.read_text(encoding="utf-8"), flags=re.S | re.M)
 
 
-def test_the_table_of_settings_is_current():
-    _, table, _ = split_settings()
-    assert table == settings_table(), f"write it anew: python {Path(__file__).name}"
+@pytest.mark.parametrize("page", GENERATED, ids=lambda p: p.name)
+def test_the_generated_pages_are_current(page):
+    assert split_generated(page)[1] == GENERATED[page](), "regenerate the page: python tests/test_docs.py"
+
+
+def first_column(section: str) -> set[str]:
+    """Return the names in the first column of the tables in one section of docs/errors.md."""
+    text = (ROOT / "docs/errors.md").read_text(encoding="utf-8").partition(f"\n## {section}\n")[2]
+    return set(re.findall(r"^\| `(\w+)` \|", text.partition("\n## ")[0], flags=re.M))
+
+
+def test_the_reference_lists_every_exception():
+    modules = [importlib.import_module(name) for name in ("ftkit.errors", "transport.errors")]
+    classes = [item for module in modules for _, item in inspect.getmembers(module, inspect.isclass)]
+    assert first_column("Exceptions") == {c.__name__ for c in classes if issubclass(c, BaseException)}
+
+
+def test_the_reference_lists_every_event_kind():
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "ftkit").rglob("*.py"))
+    assert first_column("Events") == set(re.findall(r'(?:self|quorums)\.record\(\s*"(\w+)"', source))
+
+
+@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
+def test_the_readme_links_to_each_page(path):
+    assert path == README or f"({path.relative_to(ROOT).as_posix()})" in README.read_text(encoding="utf-8")
 
 
 def test_the_table_has_a_line_for_every_setting():
     """The page is compared with the attributes of `Settings`, not with the list that generates it."""
-    lines = split_settings()[1].splitlines()
+    lines = split_generated(SETTINGS)[1].splitlines()
     documented = [line.split("|")[1].strip(" `") for line in lines[2:]]
     attributes = {name for base in Settings.__mro__ for name in inspect.get_annotations(base)}
     assert sorted(documented) == sorted(name for name in attributes if not name.startswith("_"))
@@ -84,7 +153,7 @@ def test_the_table_has_a_line_for_every_setting():
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
-def test_links_lead_somewhere(path):
+def test_link_targets_exist(path):
     text = path.read_text(encoding="utf-8")
     for target in re.findall(r"\]\(([^)\s]+)\)|src(?:set)?=\"([^\"]+)\"", text):
         target = "".join(target)
@@ -104,7 +173,7 @@ def headings(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_each_page_is_in_the_menu_of_the_site(path):
-    """A page that nothing leads to is not read."""
+    """Readers cannot find a page that is missing from the menu."""
     page = path.relative_to(ROOT).with_suffix("").as_posix()
     menu = (ROOT / "docs/conf.py").read_text(encoding="utf-8").splitlines()
     assert page == "README" or page in menu, f"put {page} into MENU in docs/conf.py"
@@ -113,7 +182,7 @@ def test_each_page_is_in_the_menu_of_the_site(path):
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_the_site_builds_without_a_warning(tmp_path):
-    """As `make docs` does: a broken link, a page without a way to it, a docstring that cannot be read."""
+    """Sphinx warns about broken links, unreachable pages and malformed docstrings."""
     pytest.importorskip("sphinx", reason="needs the extra `docs`, which is for Python 3.11 and newer")
     words = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--quiet", "-c", "docs", ".", tmp_path]
     built = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False, timeout=110)
@@ -131,23 +200,22 @@ def test_variables_that_are_named_exist(path):
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_commands_and_flags_that_are_named_exist(path):
-    """A first hour fails at the first command that is not there."""
+    """A reader who copies a command must not get a usage error."""
     for line in blocks(path.read_text(encoding="utf-8")).splitlines():
         words = shlex.split(line, comments=True)
         if words[:1] != ["ftkit"]:
             continue
         assert words[1] in cli.COMMANDS, line
         own = words[: words.index("--")] if "--" in words else words
-        parser, _ = cli.build_parser(words[1])
-        help_text = subcommand_help(parser, words[1])
+        help_text = subcommand(words[1]).format_help()
         for flag in (word.partition("=")[0] for word in own if word.startswith("--")):
             assert re.search(rf"(?<![\w-]){re.escape(flag)}(?![\w-])", help_text), line
 
 
-def subcommand_help(parser, name):
-    for action in parser._actions:
+def subcommand(name: str) -> argparse.ArgumentParser:
+    for action in cli.build_parser(name)[0]._actions:
         if isinstance(action.choices, dict) and name in action.choices:
-            return action.choices[name].format_help()
+            return action.choices[name]
     raise AssertionError(name)
 
 
@@ -187,45 +255,74 @@ def test_the_readmes_script_trains_on_two_replica_groups(tmp_path):
     assert ran.stdout.count("done 5") == 2, ran.stdout
 
 
-@pytest.mark.usefixtures("fork_server")
-def test_the_script_for_loops_of_others_trains(tmp_path):
-    (snippet,) = python_snippets(ROOT / "docs/loops.md")
-    (tmp_path / "train.py").write_text(snippet, encoding="utf-8")
-    ran = subprocess.run(
-        [sys.executable, "train.py"],
-        cwd=tmp_path,
-        env={**os.environ, "FTKIT_ALONE": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=100,
+def run_alone(script: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    (folder / "train.py").write_text(script, encoding="utf-8")
+    words, env = [sys.executable, "train.py"], {**os.environ, "FTKIT_ALONE": "1"}
+    return subprocess.run(
+        words, cwd=folder, env=env, capture_output=True, text=True, check=False, timeout=100
     )
+
+
+@pytest.mark.usefixtures("fork_server")
+def test_the_script_for_custom_loops_trains(tmp_path):
+    (snippet,) = python_snippets(ROOT / "docs/loops.md")
+    ran = run_alone(snippet, tmp_path)
     assert ran.returncode == 0, ran.stderr
     assert ran.stdout.startswith("16 batches\ncommitted 1\n")
     assert ran.stdout.endswith("committed 16\n")
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+@pytest.mark.parametrize("loop", [1, 2], ids=["data parallel", "local training"])
+def test_the_checkpoint_recipe_resumes_after_a_crash_during_a_save(loop, tmp_path):
+    """The second of three saves crashes halfway, and the first checkpoint must still load."""
+    snippets = python_snippets(CHECKPOINTS)
+    script = snippets[0] + snippets[loop]
+    save = "torch.save(state, file)"
+    assert save in script
+    crash = f"{save}; os.path.exists(path) and (file.truncate(10), sys.exit(3))"
+    assert run_alone("import sys\n" + script.replace(save, crash), tmp_path).returncode == 3
+    ran = run_alone(script, tmp_path)
+    assert ran.returncode == 0, ran.stderr
+    assert ran.stdout == "resumed at step 250\n"
+    if loop == 1:
+        assert run_alone(script, tmp_path).stdout == "resumed at step 750\n"
+
+
+def launch_sharded(snippet: str, steps: int, folder: Path) -> str:
+    """Train a script for `steps` steps on two groups of two ranks, and return the output."""
+    assert "< 1000" in snippet
+    ending = "\nprint('done', manager.current_step())\n"
+    (folder / "train.py").write_text(snippet.replace("< 1000", f"< {steps}") + ending, encoding="utf-8")
+    launch = [sys.executable, "-m", "ftkit.cli.main", "launch", "--groups", "2", "--nproc-per-group", "2"]
+    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
+    words = [*launch, "--max-restarts", "0", "--", "train.py"]
+    ran = subprocess.run(
+        words, cwd=folder, env=kept, capture_output=True, text=True, check=False, timeout=100
+    )
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert ran.stdout.count(f"done {steps}") == 4, ran.stdout
+    return ran.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+def test_the_script_for_sharded_models_trains(tmp_path):
+    (snippet,) = python_snippets(ROOT / "docs/sharding.md")
+    launch_sharded(snippet, 5, tmp_path)
+
+
 @pytest.mark.timeout(220)  # it trains twice
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_the_script_for_sharded_models_trains_and_resumes_from_its_checkpoint(tmp_path):
-    """A checkpoint that cannot be loaded is noticed when it is needed."""
-    (snippet,) = python_snippets(ROOT / "docs/sharding.md")
-    assert "< 1000" in snippet
+def test_the_sharded_checkpoint_recipe_resumes_from_the_last_complete_checkpoint(tmp_path):
+    snippet = python_snippets(CHECKPOINTS)[3]
     assert "% 100" in snippet
-    launch = [sys.executable, "-m", "ftkit.cli.main", "launch", "--groups", "2", "--nproc-per-group", "2"]
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
-    ending = "\nprint('done', manager.current_step())\n"
-    for last, resumed in ((5, 0), (9, 4)):
-        text = snippet.replace("< 1000", f"< {last}").replace("% 100", "% 4") + ending
-        (tmp_path / "train.py").write_text(text, encoding="utf-8")
-        words = [*launch, "--max-restarts", "0", "--", "train.py"]
-        ran = subprocess.run(
-            words, cwd=tmp_path, env=kept, capture_output=True, text=True, check=False, timeout=100
-        )
-        assert ran.returncode == 0, ran.stdout + ran.stderr
-        assert ran.stdout.count(f"done {last}") == 4, ran.stdout
-        assert ran.stdout.count(f"resumed at step {resumed}") == (4 if resumed else 0), ran.stdout
+    snippet = snippet.replace("% 100", "% 4")
+    assert "resumed" not in launch_sharded(snippet, 5, tmp_path)
+    (tmp_path / "checkpoints/8").mkdir()  # a save that was interrupted
+    assert launch_sharded(snippet, 9, tmp_path).count("resumed at step 4") == 4
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
@@ -234,8 +331,8 @@ def test_yaml_snippets_are_yaml(path):
         assert isinstance(yaml.safe_load(snippet), dict)
 
 
-def test_reasons_for_waiting_that_operations_explains_are_those_that_are_given():
-    """A person searches the page for what the program said."""
+def test_the_documented_reasons_for_waiting_match_the_messages():
+    """Users search the page for the message that they saw."""
     given = (ROOT / "ftkit/core/quorum.py").read_text(encoding="utf-8")
     section = (ROOT / "docs/operations.md").read_text(encoding="utf-8").partition("## When nobody trains")[2]
     quoted = re.findall(r"^\| `([^`]+)` \|", section, flags=re.M)
@@ -259,14 +356,14 @@ def test_names_imported_by_snippets_are_public():
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_public_names_that_are_named_exist(path):
-    """`ftkit.Something` in a document is a promise."""
+    """A name such as `ftkit.Manager` in a page must be importable."""
     text = path.read_text(encoding="utf-8")
     for package, name in re.findall(r"`(ftkit|transport)\.([A-Z]\w+)`", text):
         assert getattr(importlib.import_module(package), name, None) is not None, f"{package}.{name}"
 
 
-def test_the_changelog_begins_with_the_version_that_comes():
-    """`make release` gives that one away."""
+def test_the_changelog_begins_with_the_current_version():
+    """`make release` publishes the version in pyproject.toml."""
     version = re.search(r'^version = "(.+)"', (ROOT / "pyproject.toml").read_text(encoding="utf-8"), re.M)
     sections = re.findall(r"^## \[(.+)\]", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.M)
     assert version is not None
@@ -274,4 +371,4 @@ def test_the_changelog_begins_with_the_version_that_comes():
 
 
 if __name__ == "__main__":
-    write_table()
+    write_generated()
