@@ -1,6 +1,7 @@
 """Resolve all settings of a process once, at startup.
 
-This is the only module that reads the environment, and no module writes it. An explicit argument overrides
+This is the only module that reads settings from the environment, and it never writes the environment.
+(`ftkit.groups.torch_nccl` sets the variables that torch's NCCL backend reads.) An explicit argument overrides
 the variable, which overrides the default. The module knows the names, types and limits of the settings, but
 not how they are used.
 """
