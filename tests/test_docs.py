@@ -83,7 +83,7 @@ def command_sections(parser: argparse.ArgumentParser, summary: str = "") -> Iter
 def is_setting(action: argparse.Action, flags: set[str]) -> bool:
     """Return whether a flag is a setting, and not a command's own flag with the same name."""
     return bool(flags & set(action.option_strings)) and any(
-        field.help in (action.help or "").replace("%%", "%") for field in FIELDS
+        f"[{field.variables[0]}" in (action.help or "") for field in FIELDS if field.variables
     )
 
 

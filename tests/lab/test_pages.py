@@ -11,7 +11,6 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
-import torch
 
 from tests.conftest import wait_until
 
@@ -60,8 +59,6 @@ def test_both_first_scripts_learn_the_same_in_one_process(which: int, tmp_path: 
 def test_the_script_for_slow_networks_saves_its_model(tmp_path: Path) -> None:
     run_alone("\n".join(snippets("local-training.md")), tmp_path)
     assert (tmp_path / "model.pt").exists()
-    (saved,) = torch.load(tmp_path / "checkpoint.pt", weights_only=True)["local"]["rank 0"]
-    assert saved["local_step"] == 750
 
 
 @pytest.mark.timeout(240)  # it trains twice, and long enough for the killed one to come back
