@@ -207,16 +207,19 @@ def test_commands_and_flags_that_are_named_exist(path):
             continue
         assert words[1] in cli.COMMANDS, line
         own = words[: words.index("--")] if "--" in words else words
-        help_text = subcommand(words[1]).format_help()
+        help_text = subcommand(*words[1:3]).format_help()
         for flag in (word.partition("=")[0] for word in own if word.startswith("--")):
             assert re.search(rf"(?<![\w-]){re.escape(flag)}(?![\w-])", help_text), line
 
 
-def subcommand(name: str) -> argparse.ArgumentParser:
-    for action in cli.build_parser(name)[0]._actions:
-        if isinstance(action.choices, dict) and name in action.choices:
-            return action.choices[name]
-    raise AssertionError(name)
+def subcommand(*words: str) -> argparse.ArgumentParser:
+    """Return the parser of the command that the first words name, such as `bench recovery`."""
+    parser = cli.build_parser(words[0])[0]
+    for word in words:
+        for action in parser._actions:
+            if isinstance(action, argparse._SubParsersAction) and word in action.choices:
+                parser = action.choices[word]
+    return parser
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
@@ -286,8 +289,7 @@ def test_the_checkpoint_recipe_resumes_after_a_crash_during_a_save(loop, tmp_pat
     ran = run_alone(script, tmp_path)
     assert ran.returncode == 0, ran.stderr
     assert ran.stdout == "resumed at step 250\n"
-    if loop == 1:
-        assert run_alone(script, tmp_path).stdout == "resumed at step 750\n"
+    assert run_alone(script, tmp_path).stdout == "resumed at step 750\n"
 
 
 def launch_sharded(snippet: str, steps: int, folder: Path) -> str:
