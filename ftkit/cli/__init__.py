@@ -1,1 +1,1 @@
-"""The command `ftkit`; each subcommand is a module that is imported only when it is asked for."""
+"""The `ftkit` command. Each subcommand is a module that is imported only when that subcommand runs."""

@@ -1,6 +1,6 @@
-"""The command `ftkit bench`: flags in, figures out.
+"""Run a benchmark on this machine and print its results.
 
-Each benchmark is a module of that name in `ftkit.lab.bench`, whose `measure` takes the flags.
+Each benchmark is a module of the same name in `ftkit.lab.bench`, whose `measure` function receives the flags.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from ftkit.errors import ConfigError
 
 EXAMPLES = """\
 examples:
-  ftkit bench steady --groups 4                what a step costs more than with plain DDP
+  ftkit bench steady --groups 4                overhead per step compared with plain DDP
   ftkit bench steady --model medium            the same with 16.8 MB of gradients
-  ftkit bench steady --nproc-per-group 2       a sharded model, beside torch's own HSDP
-  ftkit bench recovery                         kill one of three groups, again and again
-  ftkit bench recovery --failure stop          freeze it instead
-  ftkit bench recovery --failure backward      kill it inside its backward pass
+  ftkit bench steady --nproc-per-group 2       a sharded model, compared with torch's own HSDP
+  ftkit bench recovery                         repeatedly kill one of three groups
+  ftkit bench recovery --failure stop          suspend the group instead
+  ftkit bench recovery --failure backward      kill the group during its backward pass
   ftkit bench recovery --nproc-per-group 2     the same with a sharded model
-  ftkit bench recovery --sync-every 50         the same where groups train locally: no step waits for others
-  ftkit bench local --quantize int8            what local training costs, averages sent as 8-bit integers
-  ftkit bench local --speeds 1,1,0.5,0.25      what a fast group loses by slow ones that train with it
-  ftkit bench local --link 100mbit             how much faster it is than data parallel over a slow link
-  ftkit bench lightning                        a step with FtkitStrategy, beside Lightning's own DDP strategy
-  ftkit bench gpu                              whether all of it works on the GPUs here, and what it costs
-  ftkit bench gpu --device cpu                 the same over gloo, where there is none
-  ftkit bench transfer --sizes 256,1024        how fast a state moves, beside a bare socket
+  ftkit bench recovery --sync-every 50         the same with local training (steps do not wait for peers)
+  ftkit bench local --quantize int8            cost of local training, with averages sent as 8-bit integers
+  ftkit bench local --speeds 1,1,0.5,0.25      how much slow groups slow down a fast group
+  ftkit bench local --link 100mbit             speedup over data parallel training on a slow link
+  ftkit bench lightning                        step time of FtkitStrategy and of Lightning's DDP strategy
+  ftkit bench gpu                              check that ftkit works on the local GPUs, and time it
+  ftkit bench gpu --device cpu                 the same over gloo, on a machine without GPUs
+  ftkit bench transfer --sizes 256,1024        state transfer speed compared with a plain socket
 
-All processes and an etcd are started on this machine. Quote medians, and ratios of one run.
+All processes, including etcd, run on this machine. Report medians, and compare numbers only within one run.
 """
 
 
@@ -41,16 +41,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     which = parser.add_subparsers(dest="benchmark", metavar="BENCHMARK", required=True)
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")
-    several = "ranks of each group; several of them divide the model, and torch's own HSDP is the measure"
+    several = "ranks per group; with several ranks the model is sharded and the baseline is torch's HSDP"
     _numbers(steady, groups=(2, "replica groups"), nproc_per_group=(1, several))
-    _numbers(steady, pairs=(10, "pairs of blocks, in turn"))
+    _numbers(steady, pairs=(10, "pairs of alternating ftkit and baseline blocks"))
     sizes_of_model = "medium: 16.8 MB of gradients (default tiny, with several ranks medium)"
     steady.add_argument("--model", choices=("tiny", "medium"), help=sizes_of_model)
-    steady.add_argument("--steps", type=int, metavar="N", help="steps of a block (default 100, medium 20)")
+    steady.add_argument("--steps", type=int, metavar="N", help="steps per block (default 100, medium 20)")
 
-    recovery = which.add_parser("recovery", help="the survivors' pause when a group fails, and its return")
+    recovery = which.add_parser("recovery", help="how long survivors pause when a group fails and rejoins")
     failures = (
-        "SIGKILL at any moment; SIGKILL inside backward; SIGSTOP; a hang of the training thread alone "
+        "SIGKILL at any moment; SIGKILL inside backward; SIGSTOP; a hang of only the training thread "
         "(with the watchdog at 2 s); SIGTERM (default kill)"
     )
     kinds = ("kill", "backward", "stop", "hang", "leave")
@@ -58,13 +58,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     _numbers(
         recovery,
         groups=(3, "replica groups"),
-        nproc_per_group=(1, "ranks of each group; several of them divide the model"),
-        state_mib=(1.0, "state that a joiner fetches"),
-        trials=(5, "failures, one after the other"),
-        period_ms=(45.0, "computation of a step"),
-        sync_every=(0, "train locally, with a round every N steps; 0: as usual"),
-        lease_ttl=(5, "life of a lease in seconds"),
-        seed=(0, "of the moments of failure"),
+        nproc_per_group=(1, "ranks per group; with several ranks the model is sharded"),
+        state_mib=(1.0, "MiB of state that a joining replica fetches"),
+        trials=(5, "number of consecutive failures"),
+        period_ms=(45.0, "compute time per step in ms"),
+        sync_every=(0, "use local training and synchronize every N steps; 0 means data parallel"),
+        lease_ttl=(5, "time to live of the etcd lease in seconds"),
+        seed=(0, "seed for the failure times"),
     )
 
     local = which.add_parser(
@@ -73,38 +73,38 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     _numbers(
         local,
         groups=(2, "replica groups"),
-        sync_every=(50, "inner steps of a round, 10 or more"),
-        trials=(3, "kills between two rounds, and as many in a round"),
-        period_ms=(45.0, "computation of a step"),
-        seed=(0, "of the moments of the kills"),
+        sync_every=(50, "inner steps per round, at least 10"),
+        trials=(3, "number of kills between rounds, and also during a round"),
+        period_ms=(45.0, "compute time per step in ms"),
+        seed=(0, "seed for the kill times"),
     )
     local.add_argument("--quantize", choices=("int8", "int4"), help="how averages are sent (default float32)")
-    unlike = "instead of all that: groups of such relative speeds, and what the fastest loses by the others"
+    unlike = "instead, run groups at these relative speeds and measure the slowdown of the fastest group"
     local.add_argument("--speeds", type=speeds, metavar="S,...", help=unlike)
     far = (
-        "instead of all that: train a language model over links that carry so many Mbit/s, and by data "
-        "parallel, too; needs root's rights"
+        "instead, train a language model over links of this many Mbit/s and compare with data "
+        "parallel training; requires root"
     )
     local.add_argument("--link", type=number, metavar="MBIT", help=far)
-    way = "of such a link, each way (default 50)"
+    way = "one-way delay of the link, with --link (default 50)"
     local.add_argument("--delay", type=number, default=50.0, metavar="MS", help=way)
-    _numbers(local, steps=(1000, "inner steps of each group over such links"))
+    _numbers(local, steps=(1000, "inner steps per group, with --link"))
 
     framework = which.add_parser("lightning", help="a step with FtkitStrategy, against Lightning's own DDP")
-    _numbers(framework, groups=(2, "replica groups"), pairs=(5, "pairs of fits, in turn"))
-    _numbers(framework, steps=(300, "steps of a fit"))
+    _numbers(framework, groups=(2, "replica groups"), pairs=(5, "pairs of alternating fit() runs"))
+    _numbers(framework, steps=(300, "steps per fit() run"))
 
-    transfer = which.add_parser("transfer", help="how fast a state moves, and what that costs both sides")
+    transfer = which.add_parser("transfer", help="state transfer speed, and its cost for sender and receiver")
     usual = [256, 1024, 4096]
     transfer.add_argument(
         "--sizes", type=sizes, default=usual, metavar="MIB,...", help="default 256,1024,4096"
     )
-    _numbers(transfer, reps=(3, "rounds of all methods in turn"))
+    _numbers(transfer, reps=(3, "repetitions, each of which runs every method"))
 
     gpu = which.add_parser("gpu", help="DDP and HSDP over NCCL: steps, a kill in backward, a heal")
     gpu.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: the same over gloo")
-    gpu.add_argument("--model", choices=("ddp", "hsdp"), help="only this one (default: both)")
-    parameters = "parameters of the model (default 1024, on CPUs 4)"
+    gpu.add_argument("--model", choices=("ddp", "hsdp"), help="run only this model (default: both)")
+    parameters = "size of the model's parameters in MiB (default 1024, on CPUs 4)"
     gpu.add_argument("--state-mib", type=int, metavar="N", help=parameters)
     _numbers(gpu, groups=(2, "replica groups, 2 to 4"), steps=(50, "steps to be timed"))
 
@@ -113,14 +113,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _numbers(parser: argparse.ArgumentParser, **flags: tuple[float, str]) -> None:
-    """Declare flags that take a number like their default."""
+    """Declare numeric flags. Each flag has the type of its default value."""
     for name, (default, text) in flags.items():
-        flag, told = f"--{name.replace('_', '-')}", f"{text} (default {default:g})"
-        parser.add_argument(flag, type=type(default), default=default, metavar="N", help=told)
+        flag, help_text = f"--{name.replace('_', '-')}", f"{text} (default {default:g})"
+        parser.add_argument(flag, type=type(default), default=default, metavar="N", help=help_text)
 
 
 def number(text: str) -> float:
-    """Read a number, with its unit or without."""
+    """Parse a positive number with an optional unit suffix (mbit or ms)."""
     found = float(text.lower().removesuffix("mbit").removesuffix("ms"))
     if not 0 < found < 1e6:
         raise ValueError(text)
@@ -128,7 +128,7 @@ def number(text: str) -> float:
 
 
 def speeds(text: str) -> list[float]:
-    """Read relative speeds of two groups or more."""
+    """Parse the comma-separated relative speeds of two or more replica groups."""
     found = [float(word) for word in text.split(",")]
     if len(found) < 2 or not all(0.01 <= speed <= 100 for speed in found):
         raise ValueError(text)
@@ -136,7 +136,7 @@ def speeds(text: str) -> list[float]:
 
 
 def sizes(text: str) -> list[int]:
-    """Read sizes in MiB."""
+    """Parse comma-separated sizes in MiB."""
     found = [int(word) for word in text.split(",")]
     if not all(1 <= size <= 1 << 20 for size in found):
         raise ValueError(text)
@@ -144,7 +144,7 @@ def sizes(text: str) -> list[int]:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Measure, and print the figures."""
+    """Run the chosen benchmark and print its results."""
     least_of = {
         "groups": 2,
         "trials": 1,
@@ -158,7 +158,7 @@ def run(args: argparse.Namespace) -> int:
         value = getattr(args, name, None)
         if value is not None and value < least:
             raise ConfigError(f"--{name.replace('_', '-')} {value}: must be at least {least}")
-    # Ended from outside, it still ends the etcd and the processes that it has started.
+    # Treat SIGTERM like Ctrl-C, so that the benchmark stops the etcd and the processes that it started.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     benchmark = importlib.import_module(f"ftkit.lab.bench.{args.benchmark}")
     result = benchmark.measure(args, (lambda _: None) if args.json else partial(print, file=sys.stderr))

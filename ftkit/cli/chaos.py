@@ -1,9 +1,9 @@
-"""Break a running job on purpose: kill, freeze, drain, revoke leases, by a plan that a seed decides.
+"""Inject faults into a running job: kill, suspend and drain replicas and revoke leases, by a seeded plan.
 
-Only the job's own processes on this machine are touched: what the members' records in etcd say is checked
-against /proc before each signal. Something else, such as `ftkit launch`, has to start again what is killed.
-Faults in the middle of a step, of etcd and of the network need a job that is started for it, as
-scripts/chaos.py does.
+Only the job's own processes on this machine are affected: before each signal, the member's record in etcd is
+checked against /proc. A supervisor such as `ftkit launch` must restart the killed replicas.
+Faults in the middle of a step, etcd faults and network faults need a job that was started for that purpose,
+for example by scripts/chaos.py.
 """
 
 from __future__ import annotations
@@ -26,22 +26,24 @@ if TYPE_CHECKING:
 
 EXAMPLES = """\
 examples:
-  look at who would be struck, with what and when; nothing is done:
+  show the members and the planned faults without injecting any:
     ftkit chaos --job llm-7 --dry-run --seed 7
-  a minute of faults, written down so that `ftkit verify` knows who was killed on purpose:
+  inject faults for a minute, and log them so that `ftkit verify` knows which kills were deliberate:
     ftkit chaos --job llm-7 --seconds 60 --seed 7 --log logs
-  only these kinds, every 10 seconds, and at least two members must always go on training:
+  inject only these kinds, every 10 seconds, and always keep at least two members training:
     ftkit chaos --job llm-7 --faults kill,drain --every 10 --keep 2
 
-exit code: 0 when all that there was time for was done, 1 when nothing could be done.
+exit code: 0 if at least one fault was injected, 1 if none could be injected.
 """
 
 
 def add_plan(parser: argparse.ArgumentParser, default_faults: str) -> None:
-    """Declare the flags that a plan is made from."""
+    """Declare the flags that determine the fault plan."""
     add = parser.add_argument
-    add("--seed", type=int, default=0, help="decides who, what and when (default: 0)")
-    add("--seconds", type=float, default=60.0, metavar="S", help="for how long faults strike (default: 60)")
+    add(
+        "--seed", type=int, default=0, help="seed for the targets, kinds and times of the faults (default: 0)"
+    )
+    add("--seconds", type=float, default=60.0, metavar="S", help="how long to inject faults (default: 60)")
     add("--every", type=float, default=5.0, metavar="S", help="mean time between two faults (default: 5)")
     add(
         "--faults",
@@ -54,12 +56,12 @@ def add_plan(parser: argparse.ArgumentParser, default_faults: str) -> None:
         type=float,
         default=0.25,
         metavar="SHARE",
-        help="share of faults that strike in the middle of a recovery (default: 0.25)",
+        help="fraction of faults that are injected during a recovery (default: 0.25)",
     )
 
 
 def as_lines(faults: Sequence[Fault]) -> list[str]:
-    """Return a plan as a person reads it."""
+    """Format a fault plan as human-readable lines."""
     return [f"{f.at:7.2f} s  {f}{'' if f.calm else ', in the middle of a recovery'}" for f in faults]
 
 
@@ -67,7 +69,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit chaos`."""
     add_plan(parser, f"all of: {', '.join(FROM_OUTSIDE)}")
     add = parser.add_argument
-    add("--keep", type=int, default=1, metavar="N", help="members that must go on training (default: 1)")
+    add("--keep", type=int, default=1, metavar="N", help="members that must keep training (default: 1)")
     add("--log", type=Path, metavar="DIR", help="append the faults to chaos.jsonl there, for `ftkit verify`")
     add("--dry-run", action="store_true", help="show the members and the plan, and do nothing")
     add_json(parser)
@@ -76,13 +78,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Find the job, plan, strike."""
-    from ftkit.lab.chaos.live import Live, look  # imports grpc: only when it is needed
+    """Find the job's members, plan the faults and inject them."""
+    from ftkit.lab.chaos.live import Live, look  # This import loads grpc, so it is deferred.
     from ftkit.lab.chaos.run import say
     from ftkit.lab.faults.strikes import run_faults
 
     if args.keep < 1:
-        raise ConfigError(f"--keep must be at least 1: the state lives in the members, got {args.keep}")
+        raise ConfigError(
+            f"--keep must be at least 1: only the members hold the training state, got {args.keep}"
+        )
     chosen = args.faults or FROM_OUTSIDE
     for kind in chosen:
         if kind in TABLE and kind not in FROM_OUTSIDE:
@@ -91,7 +95,7 @@ def run(args: argparse.Namespace) -> int:
     with open_etcd(settings) as etcd:
         roster = look(etcd, settings.job)
         if not roster.members:
-            raise ConfigError(f"job {settings.job} has no member: there is nobody to strike")
+            raise ConfigError(f"job {settings.job} has no member to inject faults into")
         faults = plan(
             args.seed,
             seconds=args.seconds,
@@ -102,28 +106,28 @@ def run(args: argparse.Namespace) -> int:
             turmoil=args.turmoil,
         )
         if args.dry_run:
-            tell(args.json, roster, as_lines(faults), len(faults))
+            print_result(args.json, roster, as_lines(faults), len(faults))
             return 0
         if not roster.targets:
             reasons = (
                 "; ".join(f"{name}: {why}" for name, why in roster.why_not.items()) or "it has no member"
             )
-            raise ConfigError(f"there is nobody of job {settings.job} to strike here: {reasons}")
+            raise ConfigError(f"no member of job {settings.job} can be targeted from this machine: {reasons}")
         if args.log is not None:
             args.log.mkdir(parents=True, exist_ok=True)
         job = Live(etcd, settings.job, args.keep, args.log and args.log / "chaos.jsonl")
-        # Ended from outside, it still thaws whom it has frozen.
+        # Treat SIGTERM like Ctrl-C, so that suspended replicas are resumed before the command exits.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         try:
             done, skipped = run_faults(job, faults, seconds=args.seconds, say=say)
         finally:
             job.lasting.take_back(all=True)
-        tell(args.json, look(etcd, settings.job), [strike.text for strike in done], skipped)
+        print_result(args.json, look(etcd, settings.job), [strike.text for strike in done], skipped)
     return 0 if done else 1
 
 
-def tell(as_json: bool, roster: Roster, faults: list[str], skipped: int) -> None:
-    """Print who is in the job, and the faults."""
+def print_result(as_json: bool, roster: Roster, faults: list[str], skipped: int) -> None:
+    """Print the job's members and the faults."""
     members = [
         {"replica_id": m.replica_id, "host": m.host, "pid": m.pid}
         | {"why_not": roster.why_not.get(m.replica_id, "")}
@@ -133,6 +137,6 @@ def tell(as_json: bool, roster: Roster, faults: list[str], skipped: int) -> None
         print(json.dumps({"members": members, "faults": faults, "skipped": skipped}))
         return
     for member in members:
-        state = f"left alone: {member['why_not']}" if member["why_not"] else "may be struck"
+        state = f"not targeted: {member['why_not']}" if member["why_not"] else "may be targeted"
         print(f"{member['replica_id']}: {member['host']}, pid {member['pid']}; {state}")
     print("\n".join(faults) if faults else "no faults")

@@ -1,6 +1,7 @@
-"""Check this machine: torch and gloo, the address to listen on, shared memory, open files.
+"""Check this machine: torch and gloo, the listening address, shared memory and the open file limit.
 
-Each check returns findings: what is the case, whether that is all right, and what to do if it is not.
+Each check returns findings. A finding describes what was observed, whether that is a problem, and how to fix
+it.
 """
 
 from __future__ import annotations
@@ -57,27 +58,27 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def ok(check: str, text: str) -> Finding:
-    """Return a finding that all is well."""
+    """Return a finding for a check that passed."""
     return Finding(check=check, status="ok", text=text)
 
 
 def warn(check: str, text: str, advice: str) -> Finding:
-    """Return a finding that training can live with."""
+    """Return a finding for a problem that does not prevent training."""
     return Finding(check=check, status="warn", text=text, advice=advice)
 
 
 def fail(check: str, text: str, advice: str) -> Finding:
-    """Return a finding that training will fail on."""
+    """Return a finding for a problem that will make training fail."""
     return Finding(check=check, status="fail", text=text, advice=advice)
 
 
 def release(version: str) -> tuple[int, ...]:
-    """Return the numbers of a version: 2.13.0+cpu is (2, 13, 0)."""
+    """Parse a version into a tuple of numbers, for example 2.13.0+cpu into (2, 13, 0)."""
     return tuple(int(part) for part in re.split(r"[^\d.]", version)[0].split(".") if part)
 
 
 def torch_findings() -> list[Finding]:
-    """Import torch in a process of its own, which may take seconds or crash, and judge what it found."""
+    """Probe torch in a subprocess, because the import may be slow or crash, and return the findings."""
     command = [sys.executable, "-c", _PROBE]
     try:
         probe = subprocess.run(
@@ -85,17 +86,17 @@ def torch_findings() -> list[Finding]:
         )
     except subprocess.TimeoutExpired:
         text = f"importing torch took more than {PROBE_S:g} s"
-        return [fail("torch", text, "look at the disk it lies on")]
+        return [fail("torch", text, "check the disk on which torch is installed")]
     lines = probe.stdout.splitlines()
     if probe.returncode != 0 or not lines:
         last = probe.stderr.strip().splitlines()[-1:] or ["no output"]
-        text = f"importing torch ended with code {probe.returncode}: {last[0]}"
+        text = f"importing torch exited with code {probe.returncode}: {last[0]}"
         return [fail("torch", text, "install a torch that fits this machine")]
     return list(judge_torch(json.loads(lines[-1])))
 
 
 def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
-    """Judge what the probe found."""
+    """Turn the output of the torch probe into findings."""
     version = str(found.get("torch", ""))
     least = ".".join(map(str, LEAST_TORCH))
     if not version:
@@ -108,7 +109,7 @@ def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
         nccl = ", NCCL" if found.get("nccl") else ""
         yield ok("torch", f"torch {version}, {found.get('cuda', 0)} GPUs{nccl}")
     if found.get("gloo_works"):
-        yield ok("gloo", "a gloo group forms and reduces")
+        yield ok("gloo", "a gloo process group can be created and can all-reduce")
     elif found.get("gloo"):
         advice = "check that the hostname resolves, or set GLOO_SOCKET_IFNAME to the right network interface"
         yield fail("gloo", f"no gloo group can be formed ({found.get('error')})", advice)
@@ -117,7 +118,7 @@ def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
 
 
 def machine(settings: Settings) -> Iterator[Finding]:
-    """Check what can be checked of this machine without torch."""
+    """Run the checks of this machine that do not need torch."""
     yield address(settings.bind, settings.advertise)
     yield shared_memory(Path("/dev/shm"))
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -128,7 +129,7 @@ def machine(settings: Settings) -> Iterator[Finding]:
 
 
 def address(bind: str, advertise: str, timeout_s: float = 3.0) -> Finding:
-    """Check that one can listen on `bind` and be reached at `advertise`."""
+    """Check that a process can listen on `bind` and be reached at `advertise`."""
     name = "address"
     family = socket.AF_INET6 if ":" in bind else socket.AF_INET
     try:
@@ -140,10 +141,12 @@ def address(bind: str, advertise: str, timeout_s: float = 3.0) -> Finding:
         try:
             socket.create_connection((advertise, listener.getsockname()[1]), timeout=timeout_s).close()
         except OSError as error:
-            text = f"listening on {bind} works, but {advertise} does not lead there: {error}"
-            return fail(name, text, "set --advertise (FTKIT_ADVERTISE) to what the other members can reach")
+            text = f"listening on {bind} works, but it cannot be reached at {advertise}: {error}"
+            return fail(
+                name, text, "set --advertise (FTKIT_ADVERTISE) to an address that the other members can reach"
+            )
     where = bind if bind == advertise else f"{bind}, reached as {advertise}"
-    return ok(name, f"can listen on {where} (whether others reach it shows only from their machines)")
+    return ok(name, f"can listen on {where} (reachability from other machines was not tested)")
 
 
 def shared_memory(path: Path) -> Finding:

@@ -1,4 +1,4 @@
-"""What the commands that look at a job share: the flags of the connection, and the connection itself."""
+"""The etcd connection and its flags, shared by all commands that inspect a job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CONNECTION = ("etcd", "etcd_ca_cert", "etcd_cert", "etcd_key", "etcd_user", "job
 
 
 def add_connection(parser: argparse.ArgumentParser) -> None:
-    """Add the flags that say where etcd is and which job is meant."""
+    """Add the flags that select the etcd cluster and the job."""
     add_settings(parser, CONNECTION)
 
 
@@ -27,25 +27,25 @@ def add_json(parser: argparse.ArgumentParser) -> None:
 
 
 def settle(args: argparse.Namespace) -> Settings:
-    """Return the settings of a command that looks at a job from outside."""
-    # A RANK in the environment of this shell says nothing about a command.
+    """Resolve the settings for a command that inspects a job without joining it."""
+    # A RANK variable in the calling shell does not apply to this command.
     settings = Settings.from_arguments(args, group_rank=0, group_world_size=1)
     if settings.embedded:
         raise ConfigError(
-            "`embedded` is an etcd that a launch starts for itself: give its URL, which launch prints"
+            "`embedded` is only valid for `ftkit launch`, which prints the address of its etcd: give its URL"
         )
     return settings
 
 
 def names_etcd(args: argparse.Namespace) -> bool:
-    """Say whether a flag or a variable names an etcd; without, `ftkit launch` starts one for each run."""
+    """Return True if a flag or variable specifies an etcd. Otherwise `ftkit launch` starts its own."""
     environ = child_environment()
     variables = ("FTKIT_ETCD", "ETCDCTL_ENDPOINTS")
     return bool(args.etcd) or any(environ.get(name, "").strip() for name in variables)
 
 
 def open_etcd(settings: Settings, *, timeout_s: float = 3.0) -> Etcd:
-    """Return a connection to the etcd that the settings name; it connects at the first request."""
-    from ftkit.etcd.client import Etcd  # imports grpc: only when it is needed
+    """Return a client for the configured etcd. The client connects on its first request."""
+    from ftkit.etcd.client import Etcd  # This import loads grpc, so it is deferred.
 
     return Etcd(etcd_settings(settings, timeout_s=timeout_s))

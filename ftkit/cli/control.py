@@ -1,7 +1,8 @@
-"""Put an operator's request to a replica group and wait until its keeper has taken note of it.
+"""Send an operator's request to a replica group and wait until its keeper (sidecar agent) acknowledges it.
 
-`ftkit drain` and `ftkit evict` do this, each for the request of its own name. Both wait before that as long
-as nobody else holds the state of the training.
+This module implements `ftkit drain` and `ftkit evict`. Before sending the request, both commands wait until
+at least one other group holds the training state. An incarnation is one run of a replica group, from a start
+to the next exit.
 """
 
 from __future__ import annotations
@@ -29,25 +30,25 @@ T = TypeVar("T")
 
 _LOOK_AGAIN_S = 0.1
 _FEW = 10
-"""Of more groups not all will be asked to leave in one moment."""
+"""The number of other groups checked for concurrent requests. More are unlikely to be drained at once."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags that all requests share."""
     parser.add_argument("replica", help="the replica group's id, e.g. trainer-1 (see ftkit status)")
-    text = "how long to wait for the answer; without one the request is withdrawn (default: 30)"
+    text = "how long to wait; an unacknowledged request is then withdrawn (default: 30)"
     parser.add_argument("--timeout", dest="wait_s", type=float, default=30.0, metavar="S", help=text)
-    parser.add_argument("--wait", action="store_true", help="wait also until the group has left the job")
-    text = "wait until it trains again, started anew by its launcher: for one replica after the other"
+    parser.add_argument("--wait", action="store_true", help="also wait until the group has left the job")
+    text = "wait until the group has been restarted by its launcher and trains again (for rolling restarts)"
     parser.add_argument("--wait-back", action="store_true", help=text)
-    text = "do so though no other group holds the state, and training begins anew or from a checkpoint"
+    text = "proceed even if no other group holds the state; training restarts from a checkpoint or scratch"
     parser.add_argument("--force", action="store_true", help=text)
     add_json(parser)
     add_connection(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Put the request, wait, and tell what became of it."""
+    """Send the request, wait for the outcome and print it."""
     what, name = args.command, args.replica
     if args.wait_s <= 0:
         raise ConfigError(f"--timeout must be greater than 0 seconds, got {args.wait_s:g}")
@@ -68,18 +69,18 @@ def run(args: argparse.Namespace) -> int:
         }
         print(json.dumps(answer))
     else:
-        told = {
-            "acknowledged": f"has taken note: {what}",
+        phrases = {
+            "acknowledged": f"acknowledged the {what} request",
             "left": "has left the job",
             "back": "trains again",
             "finished": "has left the job, and training has finished",
         }
-        print(f"{name} {told[outcome]} (after {took_s:.1f} s)")
+        print(f"{name} {phrases[outcome]} (after {took_s:.1f} s)")
     return 0
 
 
 def _until(look: Callable[[], T | None], wait_s: float) -> T | None:
-    """Look until there is an answer, and return it; None after `wait_s`. Meanwhile etcd may be away."""
+    """Poll `look` and return its first result, or None after `wait_s`. Tolerate etcd outages until then."""
     deadline = time.monotonic() + wait_s
     while True:
         is_over = time.monotonic() >= deadline
@@ -93,7 +94,10 @@ def _until(look: Callable[[], T | None], wait_s: float) -> T | None:
 
 
 def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float) -> list[str]:
-    """Wait until others hold the state, if this group does: a restarted one may be on its way. Name them."""
+    """Wait until this group is not the only holder of the training state, and return the other holders.
+
+    Waiting is useful because a restarted group may be about to rejoin.
+    """
 
     def others() -> list[str] | None:
         return _others(read(etcd, job), name)
@@ -111,7 +115,7 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
 
 
 def _others(job: Job, name: str) -> list[str] | None:
-    """Name who holds the state and is not about to leave; None if the group does, and nobody else."""
+    """Return the other groups that hold the state and are not leaving; None if only this group holds it."""
     holders = [] if job.finished is not None else holders_of_state(job)
     leaving = {r for r, ticket in job.tickets.items() if ticket.leaving}
     leaving |= {control.replica_id for control in job.control.values()}
@@ -120,22 +124,22 @@ def _others(job: Job, name: str) -> list[str] | None:
 
 
 def holders_of_state(job: Job) -> list[str]:
-    """Name the live members of the quorum that brought its state, or have committed a step in it since."""
+    """Return the live quorum members that entered with the newest state or have committed a step since."""
     if job.quorum is None:
         return []
     newest, holders = job.quorum.newest(), []
     for name, life, version in job.quorum.seats:
-        record, told = job.members.get(name), job.stats.get(name)
-        has_stepped = told is not None and told.incarnation == life and told.epoch >= job.quorum.id
+        record, stats = job.members.get(name), job.stats.get(name)
+        has_stepped = stats is not None and stats.incarnation == life and stats.epoch >= job.quorum.id
         if record is not None and record.incarnation == life and (version == newest or has_stepped):
             holders.append(name)
     return holders
 
 
 def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> str:
-    """Write the request if the replica group is live, and return which incarnation of it has it.
+    """Write the request if the replica group is live, and return the incarnation that it addresses.
 
-    Not if these others are asked to leave in the same moment.
+    The write fails if one of `others` is asked to leave concurrently.
     """
     from ftkit.etcd.client import Put, Unchanged
 
@@ -144,26 +148,26 @@ def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> s
     if found is None:
         live = [kv.key.removeprefix(keys.members) for kv in etcd.list(keys.members)[0]]
         shown = ", ".join(live[:10]) + (f" and {len(live) - 10} more" if len(live) > 10 else "")
-        there = f"live are: {shown}" if live else "no replica group is live"
+        there = f"the live groups are: {shown}" if live else "no replica group is live"
         raise FtkitError(f"job {job} has no live replica group {name}; {there}")
     record = decode(found.value, Record)
     if isinstance(record, str):
         raise FtkitError(f"the record of {name} cannot be read: {record}")
     try:
         user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # a container's user may have no name
+    except (KeyError, OSError, ImportError):  # A user in a container may have no name.
         user = "unknown"
     control = Control(what=what, replica_id=name, by=f"{user}@{socket.gethostname()}", time=time.time())
-    # Only for the incarnation that was seen: its successor must not find a request it was not meant by.
+    # Write only if the incarnation is unchanged, so that its successor does not receive the request.
     same = [Unchanged(found.key, found.mod_revision)]
     same += [Unchanged(keys.control_of(w, r), 0) for r in islice(others, _FEW) for w in ("drain", "evict")]
     if not etcd.txn(same, [Put(keys.control_of(what, name), encode(control))]).succeeded:
-        raise FtkitError(f"{name} changed at this moment; look at ftkit status and try again")
+        raise FtkitError(f"{name} or another group changed concurrently; check ftkit status and try again")
     return record.incarnation
 
 
 def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: argparse.Namespace) -> str:
-    """Wait until the request is acknowledged, and for what else was asked for; say how far it has come."""
+    """Wait for the acknowledgement, then for --wait or --wait-back if given, and return the outcome."""
     keys, wait_s = JobKeys(job), args.wait_s
 
     def left() -> str | None:
@@ -177,8 +181,8 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
 
     def back() -> str | None:
         found = read(etcd, job)
-        told = found.stats.get(name)
-        has_stepped = told is not None and told.incarnation != incarnation and told.committed > 0
+        stats = found.stats.get(name)
+        has_stepped = stats is not None and stats.incarnation != incarnation and stats.committed > 0
         return "back" if has_stepped else None if found.finished is None else "finished"
 
     outcome: str | None = None
@@ -186,25 +190,27 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
         outcome = _until(noted, wait_s)
     finally:
         if outcome != "acknowledged":
-            etcd.delete(keys.control_of(what, name))  # left standing it would hit the next incarnation
+            # A leftover request would apply to the next incarnation.
+            etcd.delete(keys.control_of(what, name))
     if outcome is None:
         raise FtkitError(
-            f"{name} did not take note of {what} within {wait_s:g} s. The request is withdrawn. "
-            "Its keeper may be cut off from etcd (see ftkit status); or give it longer with --timeout"
+            f"{name} did not acknowledge the {what} request within {wait_s:g} s. The request is withdrawn. "
+            "Its keeper may be cut off from etcd (see ftkit status); or increase --timeout"
         )
     if args.wait or args.wait_back:
         outcome = _until(left, wait_s)
     if outcome is None:
         raise FtkitError(
-            f"{name} took note of {what} but has not left within {wait_s:g} s; "
+            f"{name} acknowledged the {what} request but has not left within {wait_s:g} s; "
             "it leaves at its next step boundary (see ftkit status)"
         )
     if args.wait_back:
         outcome = _until(back, wait_s)
     if outcome is None:
         raise FtkitError(
-            f"{name} has left, but does not train again after {wait_s:g} s: see its log before another one "
-            "is asked to leave, or give it longer with --timeout. `ftkit launch` and most schedulers start a "
-            "group again only if its script ends with another exit code than 0 (docs/preemptible.md)"
+            f"{name} has left, but is not training again after {wait_s:g} s: check its log before "
+            "another group "
+            "is asked to leave, or increase --timeout. `ftkit launch` and most schedulers start a "
+            "group again only if its script exits with a non-zero code (docs/preemptible.md)"
         )
     return outcome

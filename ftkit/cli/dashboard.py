@@ -1,10 +1,11 @@
-"""Show a job live: in a browser, or with --terminal right here.
+"""Show a live view of a job in a browser, or in the terminal with --terminal.
 
-Who is a member and in which state, steps and times, the quorum and why it was formed, why there is no quorum,
-and what has happened. It only reads etcd, by watching it, so any number of browsers may look.
+The view shows the members and their states, steps and timings, the current quorum (the agreed set of replica
+groups that train together) and why it was formed or is missing, and recent events. The dashboard only reads
+etcd, through a single watch, so any number of browsers can connect.
 
-There is no password: by default only this machine can reach it. From elsewhere, rather than listening on
-all addresses, forward the port: ssh -L 8275:127.0.0.1:8275 HOST
+There is no password, and by default only this machine can connect. For remote access, forward the port
+instead of listening on all addresses: ssh -L 8275:127.0.0.1:8275 HOST
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ examples:
   ftkit dashboard --job llm-7
   ftkit dashboard --terminal
   ftkit dashboard --listen 0.0.0.0:8275 --allow-host trainer-0.example.org
-  ftkit dashboard --json                       print the address for a program
+  ftkit dashboard --json                       print the address as JSON
   curl -s http://127.0.0.1:8275/state.json     what the page shows, as JSON
 """
 
@@ -49,10 +50,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="a name under which browsers may ask for the page, besides localhost, addresses and the "
+        help="a host name that browsers may use, in addition to localhost, IP addresses and the "
         "name in --listen; may be given several times",
     )
-    parser.add_argument("--terminal", action="store_true", help="show it in this terminal, serve nothing")
+    parser.add_argument(
+        "--terminal", action="store_true", help="show the job in this terminal instead of serving a page"
+    )
     add_json(parser)
     add_connection(parser)
     add_settings(parser, ("max_replicas",))
@@ -64,13 +67,13 @@ def run(args: argparse.Namespace) -> int:
         _check_terminal(args)
     host, port = parse_listen(args.listen or f"{DEFAULT_HOST}:{DEFAULT_PORT}")
     settings = settle(args)
-    # Interruptions of etcd are shown, and not told by the library as well.
+    # The dashboard displays etcd outages itself, so silence the library's log messages about them.
     logging.getLogger("ftkit.etcd").addHandler(logging.NullHandler())
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    from ftkit.dashboard.feed import Feed  # imports grpc: only when it is needed
+    from ftkit.dashboard.feed import Feed  # This import loads grpc, so it is deferred.
 
     with open_etcd(settings) as etcd:
-        etcd.get(settings.prefix)  # who refuses us ends the command; an etcd that goes away later does not
+        etcd.get(settings.prefix)  # Fail now if etcd is unusable. A later outage does not stop the command.
         with Feed(etcd, settings.job, settings.policy()) as feed:
             if args.terminal:
                 from ftkit.dashboard.terminal import follow
@@ -83,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _check_terminal(args: argparse.Namespace) -> None:
     if args.json or args.listen or args.allow_host:
-        raise ConfigError("--terminal serves nothing: leave out --json, --listen and --allow-host")
+        raise ConfigError("--terminal does not start a server: leave out --json, --listen and --allow-host")
     if not sys.stdout.isatty():
         raise ConfigError("--terminal needs a terminal; `ftkit status --watch` prints plain text anywhere")
     if importlib.util.find_spec("rich") is None:
@@ -98,7 +101,8 @@ def _serve(feed: Feed, job: str, host: str, port: int, args: argparse.Namespace)
     except ConfigError:
         if args.listen:
             raise
-        server = Server(host, 0, feed, args.allow_host)  # another dashboard has the usual port
+        # The default port is taken, probably by another dashboard.
+        server = Server(host, 0, feed, args.allow_host)
     with server:
         _announce(job, host, server.server_port, args)
         while True:
@@ -114,6 +118,8 @@ def _announce(job: str, host: str, port: int, args: argparse.Namespace) -> None:
         print(msgspec.json.encode({"url": url, "host": host, "port": port, "job": job}).decode(), flush=True)
     else:
         also = ", and on all other addresses of this machine" if everywhere else ""
-        print(f"job {job}: {url}{also} (Ctrl-C ends it)", flush=True)
+        print(f"job {job}: {url}{also} (press Ctrl-C to stop)", flush=True)
     if not is_loopback(host):
-        print("ftkit: whoever can reach this address can look; there is no password", file=sys.stderr)
+        print(
+            "ftkit: anyone who can reach this address can view the job; there is no password", file=sys.stderr
+        )

@@ -1,8 +1,10 @@
-"""Check etcd, the settings and this machine, and say what to do about what is not right.
+"""Check etcd, the settings and this machine, and suggest a fix for each problem.
 
-Where no etcd is named, and none runs at the usual place, it tries the one that `ftkit launch` would start.
-Run it where a replica group is to run, with the environment that it will have. Exit code 1 when a check
-fails; warnings are no failure.
+If no etcd is specified and none runs at the default address, the command tests the etcd that `ftkit launch`
+would start.
+
+Run the command on the machine, and with the environment, that a replica group will use. The exit code is 1 if
+a check fails. Warnings do not count as failures.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run all checks and print the findings as they come."""
+    """Run all checks and print each finding as soon as it is available."""
     findings = []
     for finding in _all(args):
         findings.append(finding)
@@ -56,11 +58,12 @@ def run(args: argparse.Namespace) -> int:
 
 def _all(args: argparse.Namespace) -> Iterator[Finding]:
     with ThreadPoolExecutor() as pool:
-        torch = None if args.no_torch else pool.submit(torch_findings)  # beside the other checks
+        # This runs in parallel with the other checks.
+        torch = None if args.no_torch else pool.submit(torch_findings)
         try:
             settings = Settings.from_arguments(args)
         except ConfigError as error:
-            advice = "correct the settings; etcd and the address are checked when they are right"
+            advice = "correct the settings; etcd and the address are checked only with valid settings"
             yield fail("settings", str(error), advice)
         else:
             yield _settings(settings)

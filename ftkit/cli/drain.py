@@ -1,6 +1,7 @@
-"""Ask a replica group to leave in order: it finishes its step, leaves at the boundary and exits 0.
+"""Ask a replica group to leave gracefully: it finishes its step, leaves the job and exits with code 0.
 
-No step is lost, and the others go on without it. The last group that trains waits for another one first.
+No step is lost, and the other groups keep training. If this is the last group that is training, the command
+first waits for another group to join.
 """
 
 from ftkit.cli.control import add_arguments, run
@@ -11,5 +12,5 @@ EXAMPLES = """\
 examples:
   ftkit drain trainer-3 --job llm-7
   ftkit drain trainer-3 --wait --timeout 600      before its machine is switched off
-  for i in 0 1 2; do ftkit drain trainer-$i --wait-back --timeout 600 || break; done    a new version, in turn
+  for i in 0 1 2; do ftkit drain trainer-$i --wait-back --timeout 600 || break; done    rolling restart
 """

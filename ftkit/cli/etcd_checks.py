@@ -1,4 +1,4 @@
-"""Check etcd from this machine: reachable, fit, in a good state, and with leases as short as needed."""
+"""Check etcd from this machine: connectivity, version, cluster health, write access and lease length."""
 
 from __future__ import annotations
 
@@ -27,15 +27,17 @@ if TYPE_CHECKING:
 
 PROBE_S = 3.0
 SLOW_S = 0.1
-"""A request that takes longer makes a lease of a few seconds unsafe under load."""
+"""The request latency in seconds above which a lease of a few seconds may expire under load."""
 DEFAULT_QUOTA = 2 << 30
 MOST_OFFSET_S = 2.5
 
 
 def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding]:
-    """Check all endpoints, then the cluster behind them; `named`: the user has said where etcd is."""
+    """Check each endpoint and then the cluster. `named` is True if the user specified the endpoints."""
     if settings.embedded or not (named or _is_open(settings.etcd[0])):
-        yield _embedded("" if settings.embedded else f"none is named, and none runs at {settings.etcd[0]}; ")
+        yield _embedded(
+            "" if settings.embedded else f"no etcd is specified, and none runs at {settings.etcd[0]}; "
+        )
         return
     good = []
     for endpoint in settings.etcd:
@@ -45,7 +47,7 @@ def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding
             good.append(endpoint)
     if not good:
         return
-    # With one server down the others still tell of the cluster.
+    # If one server is down, check the cluster through the remaining servers.
     settings = settings.replace(etcd=tuple(good))
     with open_etcd(settings, timeout_s=PROBE_S) as etcd:
         yield from judge_servers([s for s in etcd.status() if not s.error], own=_is_own(etcd))
@@ -64,7 +66,7 @@ def _is_open(endpoint: str) -> bool:
 
 
 def _embedded(found: str) -> Finding:
-    """Start the etcd that `ftkit launch` would, for a moment."""
+    """Briefly start the etcd that `ftkit launch` would start, and return a finding about it."""
     from ftkit.etcd.embedded import EtcdServer, find_etcd
 
     try:
@@ -80,7 +82,7 @@ def _embedded(found: str) -> Finding:
 
 
 def reachable(settings: Settings, endpoint: str) -> Finding:
-    """Check one endpoint: does it answer, how fast, and if not, what kind of trouble it is."""
+    """Measure the latency of one endpoint, or diagnose why it does not answer."""
     name = f"etcd {endpoint}"
     times = []
     with open_etcd(settings.replace(etcd=(endpoint,)), timeout_s=PROBE_S) as etcd:
@@ -97,25 +99,27 @@ def reachable(settings: Settings, endpoint: str) -> Finding:
             return fail(name, str(error), "look at the log of this etcd server")
         except ConfigError as error:
             return fail(name, str(error), "correct the settings of the certificates")
-    median_s = statistics.median(times[1:])  # the first one connects
+    median_s = statistics.median(times[1:])  # The first request includes the connection setup.
     text = f"answers in {median_s * 1000:.1f} ms"
     if median_s > SLOW_S:
-        return warn(name, text, "slow: place etcd nearer, on a faster disk, or raise --lease-ttl")
+        return warn(name, text, "etcd is slow: move it closer or to a faster disk, or raise --lease-ttl")
     return ok(name, text)
 
 
 def _refused(name: str, settings: Settings, endpoint: str, message: str) -> Finding:
-    """Tell bad certificates from bad credentials."""
+    """Return a finding that distinguishes a certificate problem from wrong credentials."""
     if "certificate" in message:
         return diagnose(name, settings, endpoint, message)
     if settings.etcd_user is None:
-        return fail(name, message, "this etcd wants a user: set --etcd-user or ETCDCTL_USER to user:password")
+        return fail(
+            name, message, "this etcd requires a user: set --etcd-user or ETCDCTL_USER to user:password"
+        )
     role = f"readwrite on /ftkit/{settings.job}/"
     return fail(name, message, f"check the password of {settings.etcd_username} and its role ({role})")
 
 
 def diagnose(name: str, settings: Settings, endpoint: str, message: str) -> Finding:
-    """Find out why an endpoint does not answer: name, network, port, TLS, or etcd itself."""
+    """Diagnose why an endpoint does not answer: DNS, network, port, TLS or etcd itself."""
     url = urlsplit(endpoint)
     host, port = url.hostname or "", url.port or 0
     try:
@@ -124,8 +128,8 @@ def diagnose(name: str, settings: Settings, endpoint: str, message: str) -> Find
         text = f"the name {host} cannot be resolved ({error.strerror})"
         return fail(name, text, "check the name and the DNS")
     except TimeoutError:
-        text = f"no answer to a connection within {PROBE_S:g} s"
-        return fail(name, text, "check the address, the firewall")
+        text = f"the connection attempt timed out after {PROBE_S:g} s"
+        return fail(name, text, "check the address and the firewall")
     except OSError as error:
         advice = f"is etcd running there and listening on it (--listen-client-urls)? Is {port} its port?"
         return fail(name, f"cannot connect: {error.strerror or error}", advice)
@@ -138,46 +142,52 @@ def diagnose(name: str, settings: Settings, endpoint: str, message: str) -> Find
             advice = "write https:// instead of http:// (and give --etcd-ca-cert)"
             return fail(name, "this server speaks TLS, the URL says http", advice)
     if "leader" in message:
-        return fail(name, "this server has no leader", "most servers of the cluster must be up: start them")
-    text = f"it accepts connections but does not answer ({message})"
-    return fail(name, text, "look at its log: is this an etcd?")
+        return fail(name, "this server has no leader", "start a majority of the cluster's servers")
+    text = f"the server accepts connections but does not answer ({message})"
+    return fail(name, text, "check the server's log, and that it is an etcd")
 
 
 def _speaks_tls(host: str, port: int) -> bool:
     try:
         ssl.get_server_certificate((host, port), timeout=PROBE_S)
     except ssl.SSLError as error:
-        return "ALERT" in str(error)  # that is TLS too: it only wants more of us than a bare hello
+        # An alert also proves TLS: the server rejected only this minimal handshake.
+        return "ALERT" in str(error)
     except OSError:
         return False
     return True
 
 
 def _tls_trouble(connection: socket.socket, host: str, settings: Settings) -> tuple[str, str] | None:
-    """Return what is wrong with the TLS of an open connection, and what to do; None: nothing."""
+    """Try a TLS handshake on an open connection. Return the problem and advice, or None if it succeeds."""
     plain = ("this server does not speak TLS, the URL says https", "write http:// instead of https://")
     greeted = False
     try:
         with _context(settings).wrap_socket(connection, server_hostname=host) as secured:
             greeted = True
-            # With TLS 1.3 a missing client certificate is only told when something is read.
+            # With TLS 1.3, a missing client certificate is reported only on the first read.
             secured.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
             secured.recv(1)
             return None
     except ssl.SSLCertVerificationError as error:
-        advice = "set --etcd-ca-cert (ETCDCTL_CACERT) to the CA that signed it, and use a name it is made for"
+        advice = (
+            "set --etcd-ca-cert (ETCDCTL_CACERT) to the CA that signed it, and use a host name that it lists"
+        )
         return f"its certificate is not accepted: {error.verify_message}", advice
     except ssl.SSLError as error:
         if any(word in str(error) for word in ("WRONG_VERSION", "RECORD_LAYER", "UNEXPECTED_EOF", "HTTP")):
             return plain
         if "ALERT" in str(error):
             advice = "set --etcd-cert and --etcd-key to a certificate signed by the CA that etcd trusts"
-            return f"it refuses the client certificate or wants one ({error.reason})", advice
+            return f"the server requires a valid client certificate ({error.reason})", advice
         return f"TLS fails: {error.reason or error}", "check the certificates"
     except OSError as error:
         if isinstance(error, ConnectionResetError) and not greeted:
-            return plain  # it hung up on the greeting, and what it said was lost with the connection
-        return f"the connection broke off during TLS: {error}", "check that this port is etcd's client port"
+            return plain  # The server reset the connection during the handshake, which discarded its reply.
+        return (
+            f"the connection was lost during the TLS handshake: {error}",
+            "check that this port is etcd's client port",
+        )
 
 
 def _context(settings: Settings) -> ssl.SSLContext:
@@ -188,7 +198,7 @@ def _context(settings: Settings) -> ssl.SSLContext:
 
 
 def _is_own(etcd: Etcd) -> bool:
-    """Say whether this etcd was started by ftkit, for one machine."""
+    """Return True if this is an embedded etcd that ftkit started for a single machine."""
     from ftkit.etcd.embedded import EMBEDDED_NAME
 
     try:
@@ -198,24 +208,26 @@ def _is_own(etcd: Etcd) -> bool:
 
 
 def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterator[Finding]:
-    """Judge what the servers say of themselves: versions, leader, alarms, size of the data.
+    """Check the servers' status reports: versions, leader, alarms and database size.
 
-    `own`: ftkit has started it.
+    `own` is True if ftkit started this etcd.
     """
     if not servers:
-        yield warn("etcd version", "no server tells its version", "a proxy in between may not pass this on")
+        yield warn("etcd version", "no server reports its version", "a proxy may be blocking status requests")
         return
     for version in sorted({s.version for s in servers}):
         yield judge_version(version, own=own)
     if len({s.cluster_id for s in servers}) > 1:
         names = ", ".join(s.endpoint for s in servers)
         yield fail(
-            "etcd cluster", f"the endpoints belong to different clusters: {names}", "name those of one"
+            "etcd cluster",
+            f"the endpoints belong to different clusters: {names}",
+            "list the endpoints of only one cluster",
         )
     elif not all(s.leader for s in servers):
-        yield fail("etcd cluster", "the cluster has no leader", "most of its servers must be up: start them")
+        yield fail("etcd cluster", "the cluster has no leader", "start a majority of its servers")
     else:
-        yield ok("etcd cluster", f"{count(len(servers), 'server')} asked, with a leader")
+        yield ok("etcd cluster", f"{count(len(servers), 'server')} checked, the cluster has a leader")
     alarms = sorted({a for s in servers for a in s.alarms})
     biggest = max(s.db_size for s in servers)
     text = f"database of {size(biggest)}"
@@ -236,22 +248,25 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
 
 
 def judge_version(version: str, *, own: bool = False) -> Finding:
-    """Judge one server's version; what ftkit itself has started holds nothing that outlives its run."""
+    """Check a server's version. Be lenient with an embedded etcd (`own`), whose data lasts only one run."""
     name, numbers = "etcd version", release(version)
     if (3, 5, 0) <= numbers <= (3, 5, 2):
-        text = f"{version}: 3.5.0 to 3.5.2 were withdrawn, since a crash can leave servers with unequal data"
+        text = (
+            f"{version}: 3.5.0 to 3.5.2 were withdrawn, since a crash can leave servers with inconsistent "
+            "data"
+        )
         if own:
-            return ok(name, f"{text}; good enough for a run on one machine, for several use 3.5.3 or newer")
+            return ok(name, f"{text}; this is fine on one machine; for several machines use 3.5.3 or newer")
         return warn(name, text, "good enough to try things out; use 3.5.3 or newer in production")
     if numbers < (3, 3):
-        return fail(name, f"{version} lacks what ftkit needs", "use etcd 3.5.3 or newer")
+        return fail(name, f"{version} lacks features that ftkit needs", "use etcd 3.5.3 or newer")
     if numbers < (3, 4):
         return warn(name, f"{version} is no longer maintained", "use etcd 3.5.3 or newer")
     return ok(name, version)
 
 
 def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
-    """Write under a lease, as members do, and look how short leases may be."""
+    """Write a key under a lease, as members do, and check the shortest lease that etcd grants."""
     lease = 0
     try:
         lease = etcd.grant(1)
@@ -259,7 +274,7 @@ def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
         etcd.put(f"{settings.prefix}written/{uuid.uuid4().hex}", b"{}", lease)
     except EtcdError as error:
         grant = f"etcdctl role grant-permission <role> --prefix=true readwrite {settings.prefix}"
-        known = {EtcdNoSpace: "free space as said above", EtcdAuthError: grant}
+        known = {EtcdNoSpace: "free up space as described above", EtcdAuthError: grant}
         yield fail("etcd write", str(error), known.get(type(error), "look at etcd's log"))
         return
     finally:
@@ -276,7 +291,7 @@ def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
 
 
 def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
-    """Say whether this machine's replica id is taken."""
+    """Check that the job's keys are readable, and report whether this machine's replica id is in use."""
     from ftkit.dashboard.job import read
 
     try:
@@ -293,7 +308,7 @@ def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
 
 
 def _clock(settings: Settings, endpoint: str) -> Iterator[Finding]:
-    """Compare this clock with the etcd server's, which its HTTP side tells by the second."""
+    """Compare the local clock with the etcd server's HTTP Date header, which has one-second resolution."""
     url = urlsplit(endpoint)
     connection = (
         http.client.HTTPSConnection(url.netloc, timeout=PROBE_S, context=_context(settings))
@@ -307,13 +322,15 @@ def _clock(settings: Settings, endpoint: str) -> Iterator[Finding]:
         after = time.time()
         theirs = parsedate_to_datetime(date).timestamp()
     except (OSError, http.client.HTTPException, ValueError, TypeError):
-        return  # a hint, no more: a proxy may serve gRPC alone
+        return  # This check is optional, because a proxy may serve only gRPC.
     finally:
         connection.close()
-    # The date is cut to whole seconds: the truth lies within the second that follows it.
+    # The date is truncated to whole seconds, so the server's time is up to one second later.
     offset = max(before - (theirs + 1), theirs - after, 0.0)
     if offset > MOST_OFFSET_S:
         text = f"this clock and etcd's differ by about {offset:.0f} s"
-        yield warn("clock", text, "times in status and watch are off (nothing else depends on them): run NTP")
+        yield warn(
+            "clock", text, "times shown by status and watch are wrong (nothing else depends on them): run NTP"
+        )
     else:
-        yield ok("clock", "agrees with etcd's to the second")
+        yield ok("clock", "the local clock agrees with etcd's to the second")

@@ -1,6 +1,6 @@
-"""Throw a replica group out at once, for one that is stuck or does harm.
+"""Remove a stuck or misbehaving replica group from the job immediately.
 
-Its step in progress is lost. To let a healthy group go, use `ftkit drain`.
+The group's current step is lost. To remove a healthy group, use `ftkit drain`.
 """
 
 from ftkit.cli.control import add_arguments, run

@@ -1,16 +1,17 @@
 """Run replica groups as local processes and keep them running.
 
-Each group (trainer-0, trainer-1, ...) is one full copy of the model, on one process or, with
---nproc-per-group, on several ranks that get torchrun's variables. A group that fails is started again, with
-a growing delay; exit 0 means done, exit 2 (a wrong setting, another model, a taken name) is final.
-SIGTERM or Ctrl-C asks all groups to leave at a step boundary, a second one kills them. No process outlives
-the launch.
+Each group (trainer-0, trainer-1, ...) is one full copy of the model. It runs as one process or, with
+--nproc-per-group, as several ranks that receive torchrun's environment variables. A group that fails is
+restarted with exponential backoff. Exit code 0 means that the group is done, and exit code 2 (an invalid
+setting, a different model, a replica id that is in use) is never restarted.
+SIGTERM or Ctrl-C asks all groups to leave at a step boundary, and a second signal kills them. No process
+outlives the launcher.
 
-It says what the groups wait for, when the first quorum (one agreed set of them) has formed, and when a group
-that had failed trains again.
+The launcher reports what the groups are waiting for, when the first quorum (the agreed set of groups that
+train together) has formed, and when a failed group is training again.
 
-Each rank finds in its environment its group's name, FTKIT_REPLICA_ID, and number, FTKIT_REPLICA_INDEX: 0, 1,
-2 ..., counted from --first-index and the same after each restart. Choose files or seeds by the number.
+Each rank receives its group's name in FTKIT_REPLICA_ID and its group's index in FTKIT_REPLICA_INDEX. The
+index counts up from --first-index and stays the same after a restart, so use it to choose files or seeds.
 """
 
 from __future__ import annotations
@@ -50,12 +51,12 @@ examples:
     ftkit launch --groups 4 --nproc-per-group 2 --etcd http://10.0.0.1:2379 --job llm-7 -- -m my.train
   two machines, two groups each; on the second one (the first one omits --first-index):
     ftkit launch --groups 2 --first-index 2 --expected-replicas 4 --etcd http://10.0.0.1:2379 -- train.py
-  give up a lost machine after 3 s, a stuck collective after 20 s:
+  time out a lost machine after 3 s and a stuck collective after 20 s:
     ftkit launch --groups 2 --lease-ttl 3 --timeout 20 -- train.py
   keep each group's output in a file:
     ftkit launch --groups 2 --log-dir logs -- train.py
 
-exit code: 0 when all groups ended well, else that of the first group that failed (128 + n: ended by
+exit code: 0 if all groups succeeded, otherwise the code of the first group that failed (128 + n for
 signal n). A launched shell script should `exec` its last command, so that SIGTERM reaches it.
 """
 
@@ -64,10 +65,10 @@ _FLAGS = (*CONNECTION, "min_replicas", "expected_replicas")
 _TRAINERS = tuple(
     field.name for field in FIELDS if field.name not in (*_FLAGS, *_OF_EACH_GROUP) and not field.secret
 )
-"""What `launch` hands on as it is; a secret would show in `ps`, so that it stays a variable."""
+"""The settings that `launch` forwards unchanged. Secrets have no flag, because `ps` would show them."""
 _ABOUT_TRAINERS = """\
-Every rank gets those that are given as its variables. All are checked here, against each other too, before
-anything starts. What the script itself says, as in Manager(timeout=30), beats them.
+These settings are passed to every rank as environment variables. They are validated, also against each other,
+before anything starts. Arguments in the script, such as Manager(timeout=30), take precedence.
 """
 
 
@@ -77,23 +78,24 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     number = argument(whole(1))
     add("--groups", type=number, required=True, metavar="N", help="number of replica groups")
-    text = "ranks of each group, which get torchrun's variables (default: one process without them)"
+    text = "ranks per group, which receive torchrun's variables (default: one process without them)"
     add("--nproc-per-group", type=number, metavar="M", help=text)
-    text = "go on without a rank that fails twice in a row, as long as a group has K (default: M)"
+    text = "drop a rank that fails twice in a row, as long as K ranks remain in the group (default: M)"
     add("--min-nproc-per-group", type=number, metavar="K", help=text)
     add_settings(parser, _FLAGS)
-    ends = parser.add_argument_group("restarts and ends")
+    ends = parser.add_argument_group("restarts and shutdown")
     most = LaunchSpec.max_restarts
     text = (
-        f"restarts of a group in a row, at most {EARLY_RESTARTS} before it has joined the job; -1: no limit "
+        f"consecutive restarts per group, at most {EARLY_RESTARTS} before it has joined the job; -1: no "
+        "limit "
     )
     text += f"(default: {most})"
     ends.add_argument("--max-restarts", type=argument(whole(-1)), default=most, metavar="N", help=text)
     for flag, default, text in (
-        ("--restart-delay", LaunchSpec.restart_delay_s, "before the first restart, doubled for each more"),
-        ("--max-restart-delay", LaunchSpec.max_restart_delay_s, "the longest delay"),
-        ("--healthy-after", LaunchSpec.healthy_after_s, "a group that ran this long starts counting anew"),
-        ("--grace", LaunchSpec.grace_s, "time between SIGTERM and SIGKILL when groups are ended"),
+        ("--restart-delay", LaunchSpec.restart_delay_s, "first restart delay, doubled after each restart"),
+        ("--max-restart-delay", LaunchSpec.max_restart_delay_s, "maximum restart delay"),
+        ("--healthy-after", LaunchSpec.healthy_after_s, "run time after which the restart count is reset"),
+        ("--grace", LaunchSpec.grace_s, "time between SIGTERM and SIGKILL when stopping groups"),
     ):
         text = f"{text} (default: {default:g} s)"
         ends.add_argument(flag, type=argument(seconds()), default=default, metavar="S", help=text)
@@ -102,7 +104,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--prefix", type=argument(read_name), default="trainer", help=text)
     text = "number of the first group (default: 0)"
     add("--first-index", type=argument(whole(0)), default=0, metavar="I", help=text)
-    text = "give each group K GPUs of its own through CUDA_VISIBLE_DEVICES (default: leave it alone)"
+    text = "give each group K GPUs of its own through CUDA_VISIBLE_DEVICES (default: unchanged)"
     add("--devices-per-group", type=argument(whole(0)), default=0, metavar="K", help=text)
     add("--no-color", action="store_true", help="no colours in a terminal")
     add("-m", dest="module", nargs=argparse.REMAINDER, default=[], help="launch a Python module")
@@ -111,11 +113,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Launch the groups and return when they have all ended."""
+    """Launch the groups and return the exit code after all of them have exited."""
     settings, chosen = _settings(args)
     spec = _spec(args, settings)
     environ = child_environment()
-    environ.pop(LAUNCH_NEWS, None)  # of a launch around this one
+    environ.pop(LAUNCH_NEWS, None)  # Drop the status pipe of an enclosing launch.
     given = {name: getattr(args, name) for name in _TRAINERS}
     expected = settings.expected_replicas or spec.num_groups
     environ |= as_variables({**given, "min_replicas": settings.min_replicas, "expected_replicas": expected})
@@ -123,12 +125,12 @@ def run(args: argparse.Namespace) -> int:
     colour = sys.stdout.isatty() and not args.no_color and not environ.get("NO_COLOR")
     console = Console(sys.stdout, colour=colour, width=width)
     notices = Console(sys.stderr, colour=False, width=width)
-    folder = tempfile.mkdtemp(prefix="ftkit-launch-")  # only this user can read it
+    folder = tempfile.mkdtemp(prefix="ftkit-launch-")  # Only the current user can read this folder.
     with Guardian(folder, environ) as guardian, Hearing(folder) as hearing, contextlib.ExitStack() as stack:
         if settings.embedded:
             notices.line("ftkit", f"starting an etcd for this run{chosen}")
             url = stack.enter_context(embedded_etcd(folder, lambda text: notices.line("ftkit", text)))
-            # etcdctl's variables describe another etcd: its certificates would not fit this one.
+            # These variables configure a different etcd, whose certificates do not apply to the embedded one.
             environ = {k: v for k, v in environ.items() if not k.startswith(("ETCDCTL_", "FTKIT_ETCD_"))}
             environ |= {"FTKIT_ETCD": url, "FTKIT_JOB": settings.job}
         else:
@@ -136,7 +138,7 @@ def run(args: argparse.Namespace) -> int:
             environ |= as_variables({name: getattr(settings, name) for name in CONNECTION})
             hearing.ask_etcd(settings)
         look = _status_command(settings, url)
-        notices.line("ftkit", f"job {settings.job} on {url}; look at it with: {look}")
+        notices.line("ftkit", f"job {settings.job} on {url}; check its status with: {look}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
         notices.line("ftkit", f"starting {groups} of {spec.num_ranks} rank(s): {' '.join(spec.argv)}")
         return Supervisor(
@@ -151,8 +153,8 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _settings(args: argparse.Namespace) -> tuple[Settings, str]:
-    """Settle the connection; without any word about etcd it is an embedded one, and the notice says so."""
-    # RANK and WORLD_SIZE around launch are not those of the groups.
+    """Return the settings, and a note for the user if the embedded etcd was chosen by default."""
+    # RANK and WORLD_SIZE in the launcher's own environment do not apply to the groups.
     fixed: dict[str, object] = {"group_rank": 0, "group_world_size": 1}
     if names_etcd(args):
         return Settings.from_arguments(args, **fixed), ""
@@ -161,12 +163,12 @@ def _settings(args: argparse.Namespace) -> tuple[Settings, str]:
 
 
 def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
-    """Return what is to be launched, or raise ConfigError."""
+    """Build the launch specification from the flags, or raise ConfigError."""
     if args.module:
         args.module.insert(0, "-m")
     before = args.program or args.module
     if args.after_dashes is not None and before:
-        raise ConfigError(f"{before[0]} stands before --, where only flags of launch may")
+        raise ConfigError(f"{before[0]} comes before --, where only flags of `ftkit launch` are allowed")
     spec = LaunchSpec(
         argv=command_line(args.after_dashes or before),
         num_groups=args.groups,
@@ -184,19 +186,19 @@ def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
     )
     if settings.alone:
         raise ConfigError(
-            "a script that trains alone needs no launch, and several would know nothing of each other: run "
-            "it by itself, with python or torchrun, or unset FTKIT_ALONE"
+            "standalone mode cannot be launched, because the groups would not train together: run "
+            "the script directly with python or torchrun, or unset FTKIT_ALONE"
         )
     if settings.embedded and settings.min_replicas > spec.num_groups:
         raise ConfigError(
-            f"--min-replicas {settings.min_replicas} with --groups {spec.num_groups} and an etcd of this run "
-            "alone: no step could ever commit; lower one, raise the other, or name an etcd that others join"
+            f"--min-replicas {settings.min_replicas} with --groups {spec.num_groups} and an embedded "
+            "etcd: no step could ever commit; lower --min-replicas, raise --groups, or use a shared etcd"
         )
     return spec
 
 
 def _status_command(settings: Settings, url: str) -> str:
-    """Return the command that looks at the job from another terminal; a password has to come from there."""
+    """Return the `ftkit status` command line for this job. It never includes the password."""
     words = ["ftkit", "status"]
     if url != USUAL_PLACE:
         words += ["--etcd", url]

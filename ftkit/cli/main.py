@@ -1,6 +1,7 @@
-"""Find the subcommand, import it alone, run it, and turn errors into one line and an exit code.
+"""Import and run the chosen subcommand, and turn errors into a one-line message and an exit code.
 
-Importing all commands would import torch and grpc: `ftkit status` starts in a fraction of the time.
+Only the chosen subcommand is imported. Importing all of them would load torch and grpc, and would make `ftkit
+status` start several times more slowly.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from ftkit.errors import ConfigError, EtcdError, FtkitError
 OVERVIEW = """\
 Fault tolerant PyTorch training over etcd.
 
-  ftkit demo                                    see it survive, on this machine
-  ftkit launch --groups 2 -- train.py           run two replica groups, restart what fails
-  ftkit status                                  who trains, in which quorum, and if not, why not
+  ftkit demo                                    watch training survive failures on this machine
+  ftkit launch --groups 2 -- train.py           run two replica groups, restart them if they fail
+  ftkit status                                  show which groups are training, or why none is
   ftkit doctor                                  check etcd, settings and this machine
 
-A quorum is one agreed set of replica groups that train together, not a pass over the data.
+A quorum is the agreed set of replica groups that train together.
 `ftkit COMMAND --help` explains a command with examples.
 """
 
@@ -33,27 +34,27 @@ A quorum is one agreed set of replica groups that train together, not a pass ove
 COMMANDS = {
     "demo": "watch training survive failures on this machine",
     "launch": "run replica groups as local processes, restart those that fail",
-    "status": "show who is in, the quorum and step, and why there is no quorum",
+    "status": "show the members, quorum and step, or why there is no quorum",
     "watch": "follow quorums, arrivals, departures and aborts as they happen",
     "dashboard": "a live view of the job in the browser or the terminal",
     "drain": "ask a replica group to leave at its next step boundary",
-    "evict": "throw a replica group out at once",
+    "evict": "remove a replica group from the job immediately",
     "verify": "check from the logs of all trainers that nothing was lost",
-    "chaos": "kill, freeze and drain members of a running job, by a seed",
+    "chaos": "inject seeded faults (kill, suspend, drain) into a running job",
     "doctor": "check etcd, the settings and this machine",
     "bench": "measure recovery and overhead",
 }
-"""The module of the same name has `add_arguments(parser)`, `run(args)` and perhaps `EXAMPLES`."""
+"""The subcommands. Each is a module with `add_arguments(parser)`, `run(args)` and optionally `EXAMPLES`."""
 
 
 def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleType | None]:
-    """Return the parser with all commands listed, and the chosen one's flags and module loaded."""
+    """Return a parser that lists all commands, and the chosen command's module with its flags added."""
     parser = argparse.ArgumentParser(
         prog="ftkit", description=OVERVIEW, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.set_defaults(refuse=partial(_refuse, parser))
     parser.add_argument("--version", action="store_true", help="print the version and exit")
-    parser.add_argument("--debug", action="store_true", help="show tracebacks and log what is done")
+    parser.add_argument("--debug", action="store_true", help="show tracebacks and debug logs")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", title="commands")
     command = None
     for name, text in COMMANDS.items():
@@ -67,7 +68,7 @@ def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleTyp
             description=command.__doc__,
             formatter_class=argparse.RawDescriptionHelpFormatter,
             epilog=getattr(command, "EXAMPLES", None),
-            allow_abbrev=False,  # an abbreviation that works today would be ambiguous tomorrow
+            allow_abbrev=False,  # A new flag could make an abbreviation ambiguous.
         )
         command.add_arguments(own)
         own.set_defaults(refuse=partial(_refuse, own))
@@ -75,7 +76,7 @@ def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleTyp
 
 
 def _refuse(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> None:
-    """End with a message about arguments that the command does not have, and what may be meant."""
+    """Exit with a message that lists the unknown arguments and suggests the closest flag."""
     flags = [flag for action in parser._actions for flag in action.option_strings]
     close = difflib.get_close_matches(unknown[0].partition("=")[0], flags, n=1)
     meant = f"did you mean {close[0]}?" if close else f"see {parser.prog} --help"
@@ -91,24 +92,25 @@ def main(argv: Sequence[str] | None = None) -> int:
     except FtkitError as error:
         if debug:
             raise
-        hint = " (`ftkit doctor` looks into it)" if isinstance(error, EtcdError) else ""
+        hint = " (run `ftkit doctor` to diagnose)" if isinstance(error, EtcdError) else ""
         print(f"ftkit: {error}{hint}", file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     except KeyboardInterrupt:
         return 130
-    except BrokenPipeError:  # `ftkit watch | head`
-        # The interpreter flushes standard output once more when it ends.
+    except BrokenPipeError:  # For example, `ftkit watch | head`.
+        # The interpreter flushes standard output again when it exits.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except OSError as error:
         if debug or error.filename is None:
             raise
-        print(f"ftkit: {error.filename}: {error.strerror}", file=sys.stderr)  # a folder to write to, say
+        # For example, an unwritable folder.
+        print(f"ftkit: {error.filename}: {error.strerror}", file=sys.stderr)
         return 2
 
 
 def _run(words: list[str], debug: bool) -> int:
-    # What follows -- belongs to the launched program, however much it looks like our flags.
+    # Arguments after -- belong to the launched program, even if they look like ftkit's flags.
     own, rest = words, None
     if "--" in words:
         at = words.index("--")

@@ -1,10 +1,13 @@
-"""Show how a job is doing: who is in, which quorum and step, who heals from whom.
+"""Show a job's members, quorum and step, and which members are healing (receiving state from a peer).
 
-A quorum is one agreed set of replica groups that train together, not a pass over the data.
-The members of a quorum take each step together, so that it has one step. Their other figures are published
-every few seconds (--stats-interval of `ftkit launch`), and `told` says how old they are. With local training
-it shows rounds and inner steps; of groups with several ranks, for which one the others wait.
-When nobody trains it says why, with the reason that the replica groups themselves wait for.
+A quorum is the agreed set of replica groups that train together.
+
+All members of a quorum commit each step together, so they are at the same step. Each member publishes its
+other metrics every few seconds (--stats-interval of `ftkit launch`), and the column `reported` shows their
+age. With local training, the table shows rounds and inner steps. For a group with several ranks, it shows
+which rank the others are waiting for.
+
+If the job is not training, the command shows what the replica groups are waiting for.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from ftkit.errors import ConfigError, EtcdUnavailable
 EXAMPLES = """\
 examples:
   ftkit status --job llm-7
-  ftkit status --watch                 again every 2 s, until Ctrl-C
+  ftkit status --watch                 refresh every 2 s, until Ctrl-C
   ftkit status --json | jq .state      training, forming, waiting or empty
 """
 
@@ -38,13 +41,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         const=2.0,
         metavar="S",
-        help="show it again every S seconds (default: 2); with --json, one line each time",
+        help="refresh every S seconds (default: 2); with --json, print one line per refresh",
     )
     add_connection(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the status once, or again and again."""
+    """Print the status once, or repeatedly with --watch."""
     if args.watch is not None and args.watch <= 0:
         raise ConfigError(f"--watch must be greater than 0 seconds, got {args.watch:g}")
     settings = settle(args)
@@ -65,7 +68,7 @@ def run(args: argparse.Namespace) -> int:
         while True:
             try:
                 text = once()
-            except EtcdUnavailable as error:  # it may come back, and then one wants to see it
+            except EtcdUnavailable as error:  # Keep polling, because etcd may come back.
                 text = msgspec.json.encode({"error": str(error)}).decode() if args.json else f"{error}"
             print(f"{clear}{text}", flush=True)
             time.sleep(args.watch)

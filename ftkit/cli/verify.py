@@ -1,9 +1,10 @@
 """Check from the logs of all trainers that nothing was lost.
 
-Reads the JSON lines that `scripts/train_lm.py --log-jsonl DIR` writes, one file per rank, and decides:
-is there one state per version; do committed steps rise by one and quorums only rise; did nobody commit in a
-quorum that was superseded; was each sample used once per pass over the data; did no survivor end with an
-error; was no wait too long. What a log does not tell (hashes, samples) is shown as not checked.
+The command reads the JSON lines that `scripts/train_lm.py --log-jsonl DIR` writes (one file per rank). It
+checks that each version has exactly one state, that committed steps increase by one, that quorum ids only
+increase, that no replica committed in a superseded quorum, that each sample was used once per epoch, that no
+survivor exited with an error, and that no pause was too long. A check whose data (hashes, samples) is missing
+from the logs is reported as not checked.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from ftkit.lab.oracle.judge import as_text, judge
 
 EXAMPLES = """\
 examples:
-  train with a log that tells everything, then check it:
+  train with full logging, then check the logs:
     ftkit launch --groups 3 -- scripts/train_lm.py --log-jsonl logs --log-samples --hash-every 1 --steps 500
     ftkit verify logs
-  nobody may have waited longer than 5 s, and everything must have been checked:
+  fail if a pause exceeded 5 s or if any check was skipped:
     ftkit verify logs --max-pause 5 --strict
 
-exit code: 0 when no promise was broken, 1 when one was, or when no step was committed.
+exit code: 0 if all checks passed, 1 if a check failed or no step was committed.
 """
 
 
@@ -36,16 +37,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--max-pause", type=float, metavar="S", help="longest time between two commits (default: any)"
     )
     parser.add_argument(
-        "--min-replicas", type=int, default=1, metavar="N", help="fewest members of a commit (default: 1)"
+        "--min-replicas", type=int, default=1, metavar="N", help="minimum members per commit (default: 1)"
     )
-    parser.add_argument("--strict", action="store_true", help="fail when a check had nothing to look at")
+    parser.add_argument("--strict", action="store_true", help="fail if the logs lack the data for a check")
     parser.add_argument("--json", action="store_true", help="print JSON, for programs")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Judge and report."""
+    """Check the logs and print the verdict."""
     if not args.folder.is_dir():
-        raise ConfigError(f"{args.folder} is no folder; it should hold the *.jsonl files of the trainers")
+        raise ConfigError(f"{args.folder} is not a folder; it should hold the *.jsonl files of the trainers")
     verdict = judge(
         read(args.folder), max_pause_s=args.max_pause, min_replicas=args.min_replicas, strict=args.strict
     )

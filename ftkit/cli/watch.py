@@ -1,7 +1,8 @@
-"""Follow a job live: quorums, arrivals, departures, aborts and requests, one line each.
+"""Follow a job live, with one line for each quorum, join, departure, abort and operator request.
 
-A quorum is one agreed set of replica groups that train together, not a pass over the data.
-It begins with the last quorums of the job's history and the groups that are there now.
+A quorum is the agreed set of replica groups that train together.
+
+The output starts with the job's most recent quorums and the groups that are currently live.
 """
 
 from __future__ import annotations
@@ -38,15 +39,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit watch`."""
     add_json(parser)
     parser.add_argument(
-        "--history", type=int, default=10, metavar="N", help="past quorums to begin with (default: 10)"
+        "--history", type=int, default=10, metavar="N", help="past quorums to show first (default: 10)"
     )
-    parser.add_argument("--tickets", action="store_true", help="show also who asks for a new quorum")
-    parser.add_argument("--for", dest="for_s", type=float, metavar="S", help="end after S seconds")
+    parser.add_argument("--tickets", action="store_true", help="also show requests to join a new quorum")
+    parser.add_argument("--for", dest="for_s", type=float, metavar="S", help="exit after S seconds")
     add_connection(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print what happens until Ctrl-C, or for the time given."""
+    """Print events until Ctrl-C, or until the time given by --for has passed."""
     from ftkit.etcd.client import prefix_end
     from ftkit.etcd.watch import Watch
 
@@ -56,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
     prefix = settings.prefix
     timeline = Timeline(settings.job, tickets=args.tickets)
     inbox: queue.SimpleQueue[list[Moment] | Exception | None] = queue.SimpleQueue()
-    """What has happened, or why etcd does not tell; None: it is time to end."""
+    """The queue of events and etcd errors. None means that the command should exit."""
 
     def listing(keys: Sequence[KV], _revision: int) -> None:
         found = {kv.key: kv.value for kv in keys}
@@ -67,11 +68,11 @@ def run(args: argparse.Namespace) -> int:
     def changes(events: Sequence[WatchEvent], _revision: int) -> None:
         inbox.put([moment for e in events for moment in timeline.changed(e.key, e.value)])
 
-    # Interruptions are told below, once each, and not by the library as well.
+    # Each outage is reported once below, so silence the library's log messages about it.
     logging.getLogger("ftkit.etcd").addHandler(logging.NullHandler())
     with open_etcd(settings) as etcd:
-        etcd.get(prefix)  # an etcd that refuses us ends the command; one that goes away later does not
-        # Each answer of etcd tells that it is there, also when nothing has changed.
+        etcd.get(prefix)  # Fail now if etcd is unusable. A later outage does not stop the command.
+        # Every response shows that etcd is reachable, even if no key has changed.
         word = partial(inbox.put, [])
         with Watch(etcd, prefix, prefix_end(prefix), listing, changes, word, inbox.put):
             if args.for_s is not None:
@@ -80,7 +81,7 @@ def run(args: argparse.Namespace) -> int:
                 end.start()
             away = False
             while (news := inbox.get()) is not None:
-                if isinstance(news, Exception):  # once per interruption
+                if isinstance(news, Exception):  # Report each outage only once.
                     moments = [] if away else [Moment(event="trouble", text=f"etcd: {news}; trying again")]
                 else:
                     moments = [Moment(event="recovered", text="etcd answers again")] * away + news

@@ -1,1 +1,1 @@
-"""How a job is shown: its keys read into a report, a timeline and a live board for browser and terminal."""
+"""Views of a job, built from its etcd keys: a status report, an event timeline and a live dashboard."""

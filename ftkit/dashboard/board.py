@@ -1,8 +1,9 @@
-"""Keep what is known of a job's keys up to date, and say at any moment what a dashboard should show.
+"""Track a job's etcd keys and build the snapshot that a dashboard displays.
 
-Pure: listings and changes of keys in, a `Snapshot` out; the caller says what time it is. What leaves is
-chosen field by field: neither the job's token nor addresses, nor anything else that members write for each
-other. Each list and each text has a bound, however large the job or the values are.
+This module does no I/O. It receives key listings, key changes and the current time, and returns a `Snapshot`.
+The snapshot's fields are chosen explicitly, so it never contains the job's token, addresses or other data
+that members exchange. Every list and string has a bounded size, regardless of the size of the job or its
+values.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import msgspec
 from ftkit.core.model import Policy, Quorum
 from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.report import Dater, Member, Summary, remark, report
-from ftkit.dashboard.text import clip
+from ftkit.dashboard.text import clip, state_label
 from ftkit.dashboard.timeline import NUM_SPANS, Moment, Span, Timeline
 from ftkit.etcd.keys import JobKeys
 
@@ -32,37 +33,37 @@ NUM_MEMBER_RATES = 30
 
 
 class Row(Member, frozen=True, kw_only=True):
-    """One member as it is shown: its `note` says all that is to be said in words."""
+    """One row of the member table. Its `note` combines all remarks about the member."""
 
     rates: tuple[float, ...]
-    """Steps per second, as it has told them."""
+    """The member's recently reported steps per second."""
 
 
 class Snapshot(Summary, frozen=True, kw_only=True):
-    """All that a dashboard shows; times are seconds since 1970."""
+    """Everything that a dashboard displays. Times are Unix timestamps."""
 
     counts: dict[str, int]
-    """How many members are in each state."""
+    """The number of members in each state."""
     rows: tuple[Row, ...]
     num_hidden: int
-    """Members for whom there was no room; those in trouble come first."""
+    """The number of members omitted from `rows`. Members with problems are listed first."""
     rates: tuple[tuple[float, float], ...]
-    """Time and steps per second of the job."""
+    """The job's throughput as (time, steps per second) pairs."""
     spans: tuple[Span, ...]
     moments: tuple[Moment, ...]
-    """Newest last."""
+    """The recent events, oldest first."""
     etcd_error: str = ""
 
 
 class Board:
-    """What is known of a job; one thread owns it."""
+    """The known state of a job. This class is not thread-safe."""
 
     def __init__(self, job: str, policy: Policy) -> None:
         self.timeline = Timeline(job)
         self._name = job
         self._keys = JobKeys(job)
         self.range = (self._keys.prefix, self._keys.timeline)
-        """The keys to be watched: all but the past quorums, the last ones in order, which can be many."""
+        """The key range to watch. It excludes the quorum history, which sorts last and can be large."""
         self._policy = policy
         self._dater = Dater()
         self._moments: deque[Moment] = deque(maxlen=NUM_MOMENTS)
@@ -70,21 +71,21 @@ class Board:
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
 
     def listed(self, keys: Iterable[KV], history: Iterable[KV], wall: float) -> None:
-        """Take a listing of `range`; `history` holds the quorums that were not told so far."""
+        """Apply a listing of `range`. `history` holds the past quorums that have not been shown yet."""
         first = not self.timeline.complete
         found = {kv.key: kv.value for kv in (*history, *keys)}
         moments = self.timeline.listed(found, num_history=NUM_SPANS)
-        if first:  # they may have been there for days
+        if first:  # Members in the first listing may have joined days ago.
             moments = [msgspec.structs.replace(m, earlier=True) for m in moments]
         self._tell(moments, wall)
 
     def changed(self, changes: Iterable[WatchEvent], wall: float) -> None:
-        """Take changes, in their order."""
+        """Apply key changes in order."""
         for change in changes:
             self._tell(self.timeline.changed(change.key, change.value), wall)
 
     def untold(self, keys: Iterable[KV]) -> tuple[str, str] | None:
-        """Return the range of the history that is to be read beside a listing; None when nothing is new."""
+        """Return the range of history keys to read along with a listing, or None if no quorum is new."""
         value = next((kv.value for kv in keys if kv.key == self._keys.quorum), b"")
         quorum, spans = decode(value, Quorum), self.timeline.spans
         last = spans[-1].epoch if spans else 0
@@ -94,14 +95,14 @@ class Board:
         return self._keys.timeline_of(first), self._keys.timeline_of(quorum.id + 1)
 
     def snapshot(self, now: float, wall: float, etcd_error: str = "") -> Snapshot:
-        """Return what is to be shown; `now` is monotonic, `wall` the time of day."""
+        """Return the data to display. `now` is monotonic time, and `wall` is a Unix timestamp."""
         job = parse(self._name, self.timeline.known)
-        told = report(job, self._policy, now=now, wall=wall, dater=self._dater)
-        self._sample(told.members, wall)
-        rows = [self._row(member) for member in told.members]
+        status = report(job, self._policy, now=now, wall=wall, dater=self._dater)
+        self._sample(status.members, wall)
+        rows = [self._row(member) for member in status.members]
         shown = rows if len(rows) <= NUM_MEMBERS else sorted(rows, key=lambda r: r.state == "in epoch")
         return Snapshot(
-            **{name: _short(getattr(told, name)) for name in Summary.__struct_fields__},
+            **{name: _short(getattr(status, name)) for name in Summary.__struct_fields__},
             counts=dict(Counter(row.state for row in rows)),
             rows=tuple(shown[:NUM_MEMBERS]),
             num_hidden=max(0, len(rows) - NUM_MEMBERS),
@@ -116,7 +117,7 @@ class Board:
             self._moments.append(msgspec.structs.replace(moment.stamped(wall), text=clip(moment.text)))
 
     def _sample(self, members: Sequence[Member], wall: float) -> None:
-        """Note the step rates, of each member and of the job: its members take their steps together."""
+        """Record the step rate of each member and of the job, whose members all step together."""
         before, empty = self._member_rates, deque[tuple[float, float]](maxlen=NUM_MEMBER_RATES)
         self._member_rates = {m.replica_id: before.get(m.replica_id, empty.copy()) for m in members}
         for member in members:
@@ -135,7 +136,7 @@ class Board:
 
 
 def _short(value: Any) -> Any:
-    """Return a value of a report within the bounds of what is shown."""
+    """Truncate a string or tuple from a report to the display limits."""
     if isinstance(value, tuple):
         more = len(value) - NUM_LISTED
         return (*map(clip, value[:NUM_LISTED]), *([f"and {more} more"] if more > 0 else []))
@@ -143,5 +144,7 @@ def _short(value: Any) -> Any:
 
 
 def counted(counts: Mapping[str, int]) -> str:
-    """Return how many members are in each state, in words."""
-    return ", ".join(f"{n} {state}" for state, n in sorted(counts.items(), key=lambda i: (-i[1], i[0])))
+    """Format the number of members in each state."""
+    return ", ".join(
+        f"{n} {state_label(state)}" for state, n in sorted(counts.items(), key=lambda i: (-i[1], i[0]))
+    )

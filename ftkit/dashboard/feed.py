@@ -1,7 +1,7 @@
-"""Follow a job in etcd and describe it to any number of viewers.
+"""Follow a job in etcd and provide snapshots to any number of viewers.
 
-One watch, whoever looks and however often: the load on etcd does not depend on the viewers. The past quorums,
-which can be many, are not watched: they are read once, and no further back than is shown.
+All viewers share one watch, so the load on etcd does not depend on them. The quorum history can be large, so
+it is not watched. It is read once, and only as far back as the dashboard displays.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from ftkit.etcd.watch import Watch, WatchEvent
 logger = logging.getLogger(__name__)
 
 REST_S = 0.2
-"""A description serves all viewers for so long."""
+"""The seconds for which a snapshot is cached and shared by all viewers."""
 TROUBLE_S = 1.0
-"""An interruption is told when it lasts for longer than this."""
+"""The seconds that an etcd outage must last before it is displayed."""
 FIRST_S = 5.0
-"""How long a viewer waits for the job to be read at all."""
+"""The seconds that a viewer waits for the first read of the job."""
 
 
 class Feed:
-    """The job as it is now, for viewers in any threads; it starts at once. A context manager.
+    """A thread-safe live view of a job, used as a context manager. It starts watching when created.
 
-    Somebody should look once a second: the rates of the last minutes are those that were seen.
+    Call `snapshot` about once a second, because step rates are sampled only during that call.
     """
 
     def __init__(self, etcd: Etcd, job: str, policy: Policy) -> None:
         self._etcd = etcd
         self._board = Board(job, policy)
         self._lock = threading.Lock()
-        """Guards the board: the watch's thread changes it."""
+        """The lock that protects the board, which the watch thread modifies."""
         self._was_read = threading.Event()
         self._trouble: tuple[float, Exception] | None = None
-        """Since when the watch shows nothing, and why."""
+        """The time at which the watch started failing, and its latest error."""
         self._latest: Snapshot | None = None
         self._stale_at = 0.0
         self._watch = Watch(etcd, *self._board.range, self._list, self._change, self._answered, self._failed)
@@ -49,11 +49,11 @@ class Feed:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """End the watch, without waiting for its thread: with etcd away that would take seconds."""
+        """Close the watch without joining its thread, which would take seconds during an etcd outage."""
         self._watch.close(wait=False)
 
     def snapshot(self) -> Snapshot | None:
-        """Return what is to be shown; None when etcd has not told of the job yet."""
+        """Return the data to display, or None if the job has not been read from etcd yet."""
         if not self._was_read.wait(FIRST_S):
             return None
         with self._lock:
@@ -64,7 +64,8 @@ class Feed:
             if now >= self._stale_at:
                 trouble = str(error) if now >= since + TROUBLE_S else ""
                 self._latest = self._board.snapshot(now, time.time(), trouble)
-                # A job of thousands takes longer to describe: never more than a tenth of a processor for it.
+                # Snapshots of a job with thousands of members are slow. Spend at most a tenth of a core on
+                # them.
                 self._stale_at = now + max(REST_S, 10 * (time.monotonic() - now))
             return self._latest
 
@@ -77,7 +78,7 @@ class Feed:
         self._was_read.set()
 
     def _history(self, listing: Sequence[KV]) -> Sequence[KV]:
-        """Read the quorums that a listing shows to have gone by; without them the past just begins later."""
+        """Read the past quorums missed before this listing. On an error, the history just starts later."""
         wanted = self._board.untold(listing)
         try:
             return () if wanted is None else self._etcd.range(*wanted)[0]
@@ -95,5 +96,5 @@ class Feed:
     def _failed(self, error: Exception) -> None:
         since = time.monotonic() if self._trouble is None else self._trouble[0]
         self._trouble = since, error
-        if not isinstance(error, EtcdError):  # `snapshot` raises it
+        if not isinstance(error, EtcdError):  # Wake up `snapshot`, which raises the error.
             self._was_read.set()

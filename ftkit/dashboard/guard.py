@@ -1,7 +1,8 @@
-"""Decide whom the dashboard answers: only requests that name this machine, and none made by other web sites.
+"""Reject dashboard requests that use an unknown host name or that come from another web site.
 
-Pure. A web site can point a name of its own at 127.0.0.1 and then read what answers there as if it were
-itself (DNS rebinding); the name in the Host header gives it away. An address cannot be pointed anywhere.
+A web site can point its own domain at 127.0.0.1 and then read the responses as same-origin data (DNS
+rebinding). The domain in the Host header reveals such a request. IP addresses are allowed, because they
+cannot be rebound. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ DEFAULT_PORT = 8275
 
 
 _HOST = re.compile(r"(?:\[([0-9a-fA-F:.]+)\]|([^\[\]:]+))(?::([0-9]*))?")
-"""[IPv6], or a name or another address; then perhaps a port."""
+"""The pattern for a bracketed IPv6 address, a host name or an IPv4 address, with an optional port."""
 
 
 def parse_listen(text: str) -> tuple[str, int]:
@@ -36,7 +37,7 @@ def parse_listen(text: str) -> tuple[str, int]:
 
 
 def is_address(host: str) -> bool:
-    """Say whether this is an IP address and not a name."""
+    """Return True if `host` is an IP address rather than a name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -45,32 +46,32 @@ def is_address(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Say whether only this machine can reach it."""
+    """Return True if `host` is reachable only from this machine."""
     return host == "localhost" or (is_address(host) and ipaddress.ip_address(host).is_loopback)
 
 
 def host_of(header: str) -> str | None:
-    """Return the host that a Host header names, None when it is malformed."""
+    """Return the host in a Host header, or None if the header is malformed."""
     found = _HOST.fullmatch(header)
     return None if found is None else (found[1] or found[2]).lower().removesuffix(".") or None
 
 
 class Guard:
-    """Knows the names under which the dashboard may be asked."""
+    """The allowlist of host names under which the dashboard answers requests."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self.names = frozenset({"localhost", *(n.lower().removesuffix(".") for n in names if n)})
 
     def refusal(self, hosts: list[str], fetch_site: str, *, is_page: bool) -> str | None:
-        """Say why a request is refused, or None; `hosts` are its Host headers.
+        """Return the reason for refusing a request, or None to allow it. `hosts` are its Host headers.
 
-        Following a link to the page is fine (`is_page`), reading its data from elsewhere is not.
+        Another site may link to the page (`is_page`), but may not read the dashboard's data.
         """
         if len(hosts) != 1:
-            return "one Host header is needed"
+            return "the request must have exactly one Host header"
         host = host_of(hosts[0].strip())
         if host is None or not (is_address(host) or host in self.names):
-            return "this name is not one of the dashboard's; start it with --allow-host NAME to add one"
+            return "this host name is not allowed; start the dashboard with --allow-host NAME to allow it"
         if fetch_site in ("cross-site", "same-site") and not is_page:
             return "only the dashboard's own page may read this"
         return None

@@ -1,7 +1,7 @@
-"""Read a job's keys into values, whatever state they are in.
+"""Read and decode a job's etcd keys, tolerating invalid values.
 
-`parse` is pure. A value that cannot be read is reported and otherwise left out: a dashboard that fails on
-one broken key is of no use just when it is needed.
+`parse` does no I/O. A value that cannot be decoded is reported and skipped, because the dashboard is needed
+most when something is broken.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _FEW = 10
-"""Other jobs that are named where there is none of the name that was asked for."""
+"""The maximum number of other jobs to list when the requested job does not exist."""
 
 
 @dataclass(slots=True)
 class Job:
-    """All that etcd knows of a job, except its history, by the sections of its keys."""
+    """A job's decoded etcd keys, except for its history, with one field per key section."""
 
     name: str
     config: JobConfig | None = None
@@ -36,7 +36,7 @@ class Job:
     tickets: dict[str, Ticket] = field(default_factory=dict)
     departed: dict[str, Departed] = field(default_factory=dict)
     control: dict[str, Control] = field(default_factory=dict)
-    """By `what/replica_id`."""
+    """The pending operator requests, keyed by `what/replica_id`."""
     stats: dict[str, Stats] = field(default_factory=dict)
     quorum: Quorum | None = None
     abort: Abort | None = None
@@ -44,11 +44,11 @@ class Job:
     broken: list[str] = field(default_factory=list)
     """Keys that could not be read, each with the reason."""
     others: list[str] = field(default_factory=list)
-    """Where etcd knows no such job: some that it knows."""
+    """The names of some other jobs in etcd, if this job does not exist."""
 
 
 def decode(value: bytes, kind: type[T]) -> T | str:
-    """Return the decoded value, or why it cannot be decoded."""
+    """Return the decoded value, or an error message if it cannot be decoded."""
     try:
         return msgspec.json.decode(value, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -56,14 +56,14 @@ def decode(value: bytes, kind: type[T]) -> T | str:
 
 
 def parse(name: str, keys: Mapping[str, bytes]) -> Job:
-    """Sort the job's keys into values."""
+    """Decode a job's keys into a `Job`."""
     job, prefix = Job(name), JobKeys(name).prefix
     for key, raw in keys.items():
         where = key.removeprefix(prefix)
         section, _, name = where.partition("/")
         if section not in KINDS:
             continue
-        field = "quorum" if section == "epoch" else section  # the key in etcd keeps its released name
+        field = "quorum" if section == "epoch" else section  # The etcd key keeps its released name.
         value, place = decode(raw, KINDS[section]), getattr(job, field)
         if isinstance(value, str):
             job.broken.append(f"{where}: {value}")
@@ -75,19 +75,19 @@ def parse(name: str, keys: Mapping[str, bytes]) -> Job:
 
 
 def read(etcd: Etcd, name: str) -> Job:
-    """Read the job's keys, but not the past quorums behind them, which may be many."""
+    """Read the job's keys, except for the quorum history, which can be large."""
     keys = JobKeys(name)
     found, _ = etcd.range(keys.prefix, keys.timeline)
     return parse(name, {kv.key: kv.value for kv in found})
 
 
 def names_of_jobs(etcd: Etcd) -> list[str]:
-    """Return the names of the first few jobs; their keys can be many, so only the first of each is read."""
-    from ftkit.etcd.client import prefix_end  # it takes its time
+    """Return the names of the first few jobs. Only one key per job is read, because a job can have many."""
+    from ftkit.etcd.client import prefix_end  # This import is slow, so it is deferred.
 
     names: list[str] = []
     start = ROOT
-    with contextlib.suppress(EtcdAuthError):  # who may read one job only
+    with contextlib.suppress(EtcdAuthError):  # The user may have access to only one job.
         while len(names) < _FEW and (key := etcd.first_key(start, prefix_end(ROOT))):
             names.append(key.removeprefix(ROOT).partition("/")[0])
             start = prefix_end(JobKeys(names[-1]).prefix)

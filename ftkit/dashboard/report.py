@@ -1,9 +1,11 @@
-"""Say how a job is doing: who is in, in which quorum and step, who heals, and why there is no quorum.
+"""Build a job's status report: its members, quorum and step, ongoing heals, and why there is no quorum.
 
-Each member publishes its figures every few seconds, so that they are of different age. The step is one for
-all members of a quorum, and the rest says when it was told.
+Each member publishes its metrics every few seconds, so the metrics differ in age. All members of a quorum
+share one step, and the other metrics carry the time at which they were reported. To heal is to receive the
+live state from a peer. A ticket is a request to join the next quorum, a seat is a member's entry in a quorum,
+and an incarnation is one run of a replica group between restarts.
 
-Pure: keys in, a report out. The reason is the one that the job's proposers give themselves (`decide`).
+This module does no I/O. The reason for a missing quorum comes from `decide`, which the replicas also use.
 """
 
 from __future__ import annotations
@@ -18,59 +20,63 @@ from ftkit.etcd.keys import Stats
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """One replica group as etcd shows it; None and "" where nothing is known."""
+    """The status of one replica group according to etcd. Unknown values are None or an empty string."""
 
     replica_id: str
     state: str
-    """`in epoch`, `healing`, `waiting`, `spare`, `starting`, `leaving`, `suspect` or `gone`."""
+    """The member's state, as it appears in JSON output.
+
+    It is `in epoch` (displayed as "in quorum"), `healing`, `waiting`, `spare`, `starting`, `leaving`,
+    `suspect` or `gone`.
+    """
     rank: int | None = None
-    """Its replica rank in the current quorum; None: not in it."""
+    """The replica rank in the current quorum, or None if the group is not in that quorum."""
     live: bool = True
     host: str = ""
     pid: int = 0
     incarnation: str = ""
     entered_with: str = ""
-    """The version with which it entered the current quorum."""
+    """The state version with which the group entered the current quorum."""
     step: int | None = None
-    """Members of a quorum take their steps together; None for one that has yet to heal, or is in none."""
+    """The quorum's step, or None if the group still has to heal or is not in the quorum."""
     num_ranks: int = 1
     behind: str = ""
-    """For which of its ranks the others wait."""
+    """A description of the rank that the group's other ranks are waiting for."""
     time: float | None = None
-    """When it published the figures that follow, seconds since 1970."""
+    """The Unix time at which the group published the metrics below."""
     steps_per_s: float | None = None
     compute_s: float | None = None
     wait_s: float | None = None
     bytes_healed: int | None = None
     inner_steps: int | None = None
-    """With local training: steps of the script's own optimizer, while `step` counts rounds."""
+    """The steps of the script's own optimizer in local training, where `step` counts rounds."""
     inner_steps_per_s: float | None = None
     phase: str = ""
     spare: bool = False
-    """All places of the quorum are taken; it gets the next one that is free."""
+    """Whether the group is waiting for a free place because the quorum is full."""
     heals_from: tuple[str, ...] = ()
-    """Whom it receives its state from at present."""
+    """The replicas from which this group is currently receiving its state."""
     note: str = ""
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
-    """What there is to say of a job as a whole."""
+    """The status of a job as a whole."""
 
     job: str
     state: str
-    """`training`, `forming`, `waiting` or `empty`."""
+    """The job's state: `training`, `forming`, `waiting` or `empty`."""
     reason: str
     epoch: int
     epoch_time: float | None
-    """When it was formed, seconds since 1970."""
+    """The Unix time at which the current quorum was formed. `epoch` is that quorum's id."""
     epoch_reason: str
     min_replicas: int
     step: int | None
-    """The last committed one that is known; with local training, round."""
+    """The last known committed step, or the last round in local training."""
     step_time: float | None
-    """When that was told, seconds since 1970."""
+    """The Unix time at which `step` was reported."""
     local: bool
-    """The members train alone and average now and then: steps are rounds."""
+    """Whether the job uses local training (DiLoCo or LocalSGD), in which case `step` counts rounds."""
     departed: tuple[str, ...]
     requests: tuple[str, ...]
     """Operators' requests that have not been acknowledged."""
@@ -78,16 +84,16 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(Summary, frozen=True, kw_only=True):
-    """How a job is doing."""
+    """The status of a job and of each of its members."""
 
     time: float
-    """When this was so, seconds since 1970."""
+    """The Unix time at which the report was made."""
     epoch_age_s: float | None
     members: tuple[Member, ...]
 
 
 class Dater:
-    """Remember since when tickets stand and seats are empty, over several looks at a job."""
+    """A record of when each ticket and each missing member was first seen, kept across reports."""
 
     def __init__(self) -> None:
         self._tickets: dict[tuple[str, str, int], float] = {}
@@ -95,7 +101,7 @@ class Dater:
         self._first = True
 
     def view(self, job: Job, policy: Policy, now: float) -> View:
-        """Return the view that `decide` wants; what stood at the first look is taken to have gathered."""
+        """Return the input for `decide`. Tickets in the first call count as past the gather window."""
         bare = View(
             members=job.members,
             tickets=job.tickets,
@@ -118,14 +124,14 @@ class Dater:
 
 
 def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | None = None) -> Report:
-    """Describe the job; `now` is monotonic, `wall` the time of day that quorums are stamped with."""
-    if job.config is not None:  # what its members have agreed on; the rest is our own
+    """Build the report. `now` is monotonic time, and `wall` is Unix time as used in quorum timestamps."""
+    if job.config is not None:  # Use the settings that the members agreed on, and local values for the rest.
         sizes = ("min_replicas", "max_replicas", "expected_replicas")
         agreed = (*sizes, "start_timeout", "outage_grace", "takeover_after")
         policy = msgspec.structs.replace(policy, **{name: getattr(job.config, name) for name in agreed})
     view = (dater or Dater()).view(job, policy, now)
     state, reason = _state(job, view, policy, now)
-    version, told = _newest(job)
+    version, reported_at = _newest(job)
     step = None if version is None else version.step
     members = _members(job, view, policy, step)
     quorum = job.quorum
@@ -141,7 +147,7 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
         epoch_reason="" if quorum is None else quorum.reason,
         min_replicas=policy.min_replicas,
         step=step,
-        step_time=told or None,
+        step_time=reported_at or None,
         local=any(member.inner_steps for member in members),
         members=members,
         departed=tuple(
@@ -155,7 +161,7 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
 
 def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
     if job.config is None and job.quorum is None and not (job.members or job.tickets or job.departed):
-        known = f"; etcd knows {', '.join(job.others)} (see --job)" if job.others else ""
+        known = f"; other jobs in etcd: {', '.join(job.others)} (see --job)" if job.others else ""
         return "empty", f"no replica group has joined job {job.name} yet{known}"
     if not job.members:
         end = "" if job.finished is None else f"training has finished at step {job.finished.version.step}; "
@@ -167,12 +173,12 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
     decision = decide(view, policy, now)
     if isinstance(decision, Propose):
         names = ", ".join(s.replica_id for s in decision.seats)
-        return "forming", f"quorum {decision.id} may form of {names} ({decision.reason})"
+        return "forming", f"quorum {decision.id} may form with {names} ({decision.reason})"
     return "waiting", f"{over}; {decision.reason}" if over else decision.reason
 
 
 def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
-    """Say why nobody can commit in the current quorum, or "" when all its members are at work in it."""
+    """Return why no step can commit in the current quorum, or "" if all of its members are training."""
     if quorum is None:
         return "no quorum yet"
     if job.abort is not None and job.abort.epoch >= quorum.id:
@@ -183,13 +189,13 @@ def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
         return f"quorum {quorum.id} has lost {', '.join(gone)}"
     tickets = [(s.replica_id, standing_ticket(view, s.replica_id)) for s in quorum.seats]
     out = [r for r, ticket in tickets if ticket is not None and not ticket.leaving]
-    return f"{', '.join(out)} stepped out of quorum {quorum.id}" if out else ""
+    return f"{', '.join(out)} stopped training in quorum {quorum.id}" if out else ""
 
 
 def _newest(job: Job) -> tuple[Version | None, float]:
-    """Return the newest version that the current quorum is known to have reached, and when that was told.
+    """Return the newest version that the current quorum is known to have reached, and its report time.
 
-    All its members commit each step together, so what one of them has published or left with is true of all.
+    All members commit each step together, so a version that one member published or left with applies to all.
     """
     quorum = job.quorum
     if quorum is None or not quorum.seats:
@@ -205,9 +211,9 @@ def _newest(job: Job) -> tuple[Version | None, float]:
 
 
 def _members(job: Job, view: View, policy: Policy, step: int | None) -> tuple[Member, ...]:
-    """Describe the members of the quorum in rank order, then the other live ones."""
+    """Describe the quorum's members in rank order, followed by the other live groups."""
     seats = () if job.quorum is None else job.quorum.seats
-    # Who heals from whom is the same for all: planning it for each would cost the square of their number.
+    # All members share one heal plan. Computing it per member would take quadratic time.
     part = plan(job.quorum, seats[0].replica_id) if job.quorum is not None and seats else None
     healing = frozenset(() if part is None else part.healing)
     inside = [
@@ -230,7 +236,7 @@ def _member(
     *,
     full: bool = False,
 ) -> Member:
-    """Describe a member of the quorum, who may be gone, or one who waits outside of it."""
+    """Describe one group: a quorum member, which may be gone, or a live group outside the quorum."""
     if seat is not None and not is_live(view, seat):
         state, note = _end(job, seat)
         return Member(
@@ -244,9 +250,9 @@ def _member(
         )
     record, stats = job.members[replica_id], job.stats.get(replica_id)
     if stats is None or stats.incarnation != record.incarnation:
-        stats = Stats(replica_id=replica_id)  # of no time: it has published none
+        stats = Stats(replica_id=replica_id)  # This incarnation has published no metrics, so `time` is zero.
     healed = stats.time and stats.phase != "healing"
-    # Figures are seconds old: they may be from before the quorum, and then the member is yet to heal.
+    # The metrics are a few seconds old. If they predate the quorum, the member still has to heal.
     if heals is not None and healed and (stats.epoch, stats.step) >= heals.version:
         heals = None
     state, note = _standing(
@@ -278,19 +284,19 @@ def _member(
 
 
 def _end(job: Job, seat: Seat) -> tuple[str, str]:
-    """Say in one word and in more how a member of the quorum is gone."""
+    """Return the state and a note for a quorum member that is no longer live."""
     gone = job.departed.get(seat.replica_id)
     if gone is not None and gone.proves(seat.incarnation):
         return "gone", f"gone: {gone.how or 'ended'}"
     if seat.replica_id in job.members:
-        return "gone", "was started again"
-    return "suspect", "gone without proof of death (lease ran out)"
+        return "gone", "was restarted"
+    return "suspect", "lease expired, but the process may still be running"
 
 
 def _standing(
     job: Job, view: View, replica_id: str, *, inside: bool, heals: bool, full: bool
 ) -> tuple[str, str]:
-    """Say how a live member is placed: in one word, and in more where there is more to say."""
+    """Return the state and an optional note for a live group."""
     asked = [what for what in ("drain", "evict") if f"{what}/{replica_id}" in job.control]
     ticket = standing_ticket(view, replica_id)
     if ticket is None:
@@ -306,12 +312,12 @@ def _standing(
 
 
 def remark(member: Member) -> str:
-    """Return what is to be said of a member in words."""
+    """Combine all remarks about a member into one string."""
     heals = f"heals from {', '.join(member.heals_from[:8])}" if member.heals_from else ""
     return "; ".join(filter(None, (heals, member.behind, member.note)))
 
 
 def _drift(stats: Stats) -> str:
-    """Say how often a member held another state than the others, and had to heal."""
+    """Describe when and how often a member's state diverged from its peers and was healed."""
     often = "" if stats.drifted == 1 else f" ({stats.drifted} times so far)"
-    return f"its state differed at step {stats.drifted_at}{often}, and was healed" if stats.drifted else ""
+    return f"its state diverged at step {stats.drifted_at}{often}, and was healed" if stats.drifted else ""

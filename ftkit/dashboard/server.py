@@ -1,10 +1,11 @@
-"""Serve the page and what it shows over HTTP.
+"""Serve the dashboard's page and data over HTTP.
 
-`/` is the page, `/state.json` the job as it is now, which the page reads each second. It only answers GET and
-HEAD, one request of each connection, and keeps no state of its clients.
+`/` is the page, `/state.json` is the job's current state, which the page polls every second, and `/events`
+streams the same state. The server answers only GET and HEAD, handles one request per connection and keeps no
+client state.
 
-The page's script writes text only as text, never as markup, and a policy makes sure of that: no other script
-runs, and nothing is loaded from or sent to anywhere but the dashboard itself.
+The page's script inserts data only as text, never as markup. A Content Security Policy enforces this, blocks
+all other scripts, and restricts requests to the dashboard itself.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from ftkit.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 REQUEST_S = 5.0
-"""A client that is silent for so long, or does not take the answer by then, is cut off."""
+"""The seconds after which a client that sends nothing, or does not read the response, is disconnected."""
 MAX_THREADS = 100
 _PAGE = {
     "/": ("page.html", "text/html"),
@@ -43,16 +44,16 @@ _POLICY = (
 
 
 class Server(http.server.ThreadingHTTPServer):
-    """The dashboard's HTTP server; a context manager that serves from a thread of its own."""
+    """The dashboard's HTTP server. As a context manager, it serves from a background thread."""
 
-    allow_reuse_port = False  # two dashboards on one port would answer in turn
+    allow_reuse_port = False  # Two dashboards on one port would each receive some of the requests.
     request_queue_size = 64
 
     def __init__(self, host: str, port: int, feed: Feed, names: Iterable[str] = ()) -> None:
         self.feed = feed
         self.closed = threading.Event()
         self.streams = threading.Semaphore(MAX_THREADS // 2)
-        """Limits the event streams, so that they leave threads for other requests."""
+        """The limit on event streams, which keeps threads available for other requests."""
         self.guard = Guard((*names, *(() if is_address(host) else (host,))))
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -65,7 +66,7 @@ class Server(http.server.ThreadingHTTPServer):
         self._thread = threading.Thread(target=self.serve_forever, name="dashboard server", daemon=True)
 
     def server_bind(self) -> None:
-        """Bind, without the look-up of the machine's full name, which can take long and is not needed."""
+        """Bind the socket without looking up the fully qualified host name, which is slow and not needed."""
         socketserver.TCPServer.server_bind(self)
         self.server_name, self.server_port = self.server_address[:2]  # type: ignore[assignment]
 
@@ -79,19 +80,19 @@ class Server(http.server.ThreadingHTTPServer):
         self.server_close()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Answer in a thread of its own, unless there are too many: some may be slow on purpose."""
+        """Handle a request in a new thread, or drop it at the thread limit, which slow clients can reach."""
         if threading.active_count() > MAX_THREADS:
             self.shutdown_request(request)
         else:
             super().process_request(request, client_address)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Clients may go away in the middle of anything."""
-        logger.debug("a connection of %s ended with an error", client_address, exc_info=True)
+        """Log connection errors only at debug level, because clients may disconnect at any time."""
+        logger.debug("the connection from %s failed", client_address, exc_info=True)
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
-    """Answers one request of a connection."""
+    """The handler for the single request of a connection."""
 
     server: Server
     server_version, sys_version = "ftkit", ""
@@ -157,7 +158,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.server.streams.release()
 
     def end_headers(self) -> None:
-        """Add to every answer what keeps browsers from doing anything else with it."""
+        """Add the security and cache headers to every response."""
         self.send_header("Content-Security-Policy", _POLICY)
         self.send_header("X-Content-Type-Options", "nosniff")
         self.send_header("Referrer-Policy", "no-referrer")
@@ -167,5 +168,5 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         super().end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Log requests only when asked to."""
+        """Log requests only at debug level."""
         logger.debug("%s: " + format, self.client_address[0], *args)

@@ -1,4 +1,4 @@
-"""Show the feed live in a terminal, with rich (the extra `dashboard`)."""
+"""Show a live view of a job in a terminal. This module needs rich (the `dashboard` extra)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rich.text import Text
 
 from ftkit.dashboard.board import Row, Snapshot, counted
 from ftkit.dashboard.feed import Feed
-from ftkit.dashboard.text import clock, columns, headline
+from ftkit.dashboard.text import clock, columns, headline, state_label
 
 _STATES = {
     "training": "bold green",
@@ -44,7 +44,7 @@ def follow(feed: Feed) -> NoReturn:
 
 
 def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
-    """Return one picture of the job that fits into so many lines."""
+    """Render one frame of the view that fits into `height` lines."""
     head = Text(headline(snapshot, wall))
     head.highlight_words([f": {snapshot.state}"], _STATES[snapshot.state])
     parts: list[RenderableType] = [head]
@@ -58,7 +58,7 @@ def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
     parts.append(
         Text(
             f"{counted(snapshot.counts) or 'no members'}, at least {snapshot.min_replicas} needed "
-            "for a quorum (one agreed set of them)"
+            "for a quorum (the set that trains together)"
         )
     )
     parts.append(Text())
@@ -79,20 +79,20 @@ def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
 
 
 def sparkline(values: Sequence[float]) -> str:
-    """Return values as a line of small bars."""
+    """Render values as a line of small bars."""
     top = max([*values, 0.0]) or 1.0
     return "".join(_BARS[min(7, int(8 * max(0.0, v) / top))] for v in values)
 
 
 def _members(snapshot: Snapshot, rows: Sequence[Row], wall: float) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    told = {"state": [row.state for row in rows], **columns(rows, wall, local=snapshot.local)}
-    for name in told:
+    cells_by_column = {"state": [row.state for row in rows], **columns(rows, wall, local=snapshot.local)}
+    for name in cells_by_column:
         left = name in ("replica", "state", "process", "note")
         table.add_column(name, justify="left" if left else "right", no_wrap=True, overflow="ellipsis")
-    for state, *cells in zip(*told.values(), strict=True):
-        # Text, not markup: a name may contain square brackets.
-        table.add_row(Text(state, style=_STATES.get(state, "")), *map(Text, cells))
+    for state, *cells in zip(*cells_by_column.values(), strict=True):
+        # Use plain text instead of markup, because a name may contain square brackets.
+        table.add_row(Text(state_label(state), style=_STATES.get(state, "")), *map(Text, cells))
     return table
 
 

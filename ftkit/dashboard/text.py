@@ -1,4 +1,4 @@
-"""Turn a report into text for a terminal; plain, without any library."""
+"""Format a status report as plain text for a terminal, without third-party libraries."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from ftkit.dashboard.report import Member, Report, Summary, remark
 
 TEXT = 400
-"""Characters of a text that are shown; a reason can name thousands of members."""
+"""The maximum number of characters displayed per string. A reason can list thousands of members."""
 
 
 def duration(seconds: float) -> str:
-    """Return a time in words: 0.4 s, 12 s, 3m 20s, 2h 5m, 4d 1h."""
+    """Format a duration, for example as 0.4 s, 12 s, 3m 20s, 2h 5m or 4d 1h."""
     if seconds < 10:
         return f"{seconds:.1f} s"
     whole = int(seconds)
@@ -23,7 +23,7 @@ def duration(seconds: float) -> str:
 
 
 def clock(when: float | None, now: float) -> str:
-    """Return a time of day, with the date if that is some time ago; None: nobody knows."""
+    """Format a timestamp as a time of day, with the date if it is over 12 hours old. None means unknown."""
     if when is None:
         return "earlier "
     try:
@@ -33,18 +33,23 @@ def clock(when: float | None, now: float) -> str:
 
 
 def clip(text: str) -> str:
-    """Return a text short enough to be shown, and without anything that could steer a terminal."""
+    """Truncate a string for display and escape its terminal control characters."""
     cut = text if len(text) <= TEXT else f"{text[:TEXT]} …"
     return cut if cut.isprintable() else "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in cut)
 
 
+def state_label(state: str) -> str:
+    """Return the label for a member's state. JSON output keeps the released value `in epoch`."""
+    return "in quorum" if state == "in epoch" else state
+
+
 def count(number: int, thing: str) -> str:
-    """Return a number of things: 1 group, 2 groups."""
+    """Format a count with a singular or plural noun, for example 1 group or 2 groups."""
     return f"{number} {thing}" if number == 1 else f"{number} {thing}s"
 
 
 def size(num_bytes: float) -> str:
-    """Return a number of bytes in words."""
+    """Format a number of bytes with a binary unit."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if num_bytes < 1024:
             return f"{num_bytes:.0f} {unit}" if unit == "B" else f"{num_bytes:.1f} {unit}"
@@ -53,21 +58,21 @@ def size(num_bytes: float) -> str:
 
 
 def table(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Align columns; the last one is left as it is."""
+    """Format rows as aligned columns without trailing spaces."""
     widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
     return ["  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
-def headline(told: Summary, now: float) -> str:
-    """Say in one line how a job is doing."""
-    head = f"job {told.job}: {told.state}"
-    if told.epoch:
-        age = "" if told.epoch_time is None else f" for {duration(max(0.0, now - told.epoch_time))}"
-        why = f" ({told.epoch_reason})" if told.epoch_reason else ""
-        head += f", quorum {told.epoch}{age}{why}"
-    if told.step is not None:
-        head += f", {'round' if told.local else 'step'} {told.step}"
-        head += "" if told.step_time is None else f" ({_ago(now, told.step_time)})"
+def headline(summary: Summary, now: float) -> str:
+    """Summarize a job's status in one line."""
+    head = f"job {summary.job}: {summary.state}"
+    if summary.epoch:
+        age = "" if summary.epoch_time is None else f" for {duration(max(0.0, now - summary.epoch_time))}"
+        why = f" ({summary.epoch_reason})" if summary.epoch_reason else ""
+        head += f", quorum {summary.epoch}{age}{why}"
+    if summary.step is not None:
+        head += f", {'round' if summary.local else 'step'} {summary.step}"
+        head += "" if summary.step_time is None else f" ({_ago(now, summary.step_time)})"
     return head
 
 
@@ -80,12 +85,12 @@ def render(report: Report) -> str:
         num = sum(m.live for m in report.members)
         lines.append(
             f"  {count(num, 'replica group')} live, at least {report.min_replicas} must be in a quorum "
-            "(one agreed set of them)"
+            "(the set that trains together)"
         )
-        told = columns(report.members, report.time, local=report.local)
-        lines += ["", *table([tuple(told), *zip(*told.values(), strict=True)])]
+        cells = columns(report.members, report.time, local=report.local)
+        lines += ["", *table([tuple(cells), *zip(*cells.values(), strict=True)])]
     for title, items in (
-        ("departed lately", report.departed),
+        ("recently departed", report.departed),
         ("requests not yet acknowledged", report.requests),
         ("keys that cannot be read", report.broken),
     ):
@@ -95,14 +100,14 @@ def render(report: Report) -> str:
 
 
 def _ago(now: float, when: float | None) -> str:
-    """Say how old something is."""
+    """Format the age of a timestamp."""
     return "-" if when is None else f"{duration(max(0.0, now - when))} ago"
 
 
 def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, list[str]]:
-    """Return what a table says of members; columns that say nothing about this job are left out."""
+    """Return the columns of the member table, without the columns that do not apply to this job."""
     rates = [m.inner_steps_per_s if local else m.steps_per_s for m in members]
-    told = {
+    cells = {
         "rank": [_known(m.rank) for m in members],
         "replica": [m.replica_id for m in members],
         "ranks": [str(m.num_ranks) for m in members],
@@ -112,15 +117,15 @@ def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, 
         "compute": [_milliseconds(m.compute_s) for m in members],
         "wait": [_milliseconds(m.wait_s) for m in members],
         "healed": [size(m.bytes_healed) if m.bytes_healed else "-" for m in members],
-        "told": [_ago(now, m.time) for m in members],
+        "reported": [_ago(now, m.time) for m in members],
         "process": [f"{m.host}:{m.pid}" if m.live else "-" for m in members],
         "note": [remark(m) or m.phase for m in members],
     }
     if all(m.num_ranks == 1 for m in members):
-        del told["ranks"]
+        del cells["ranks"]
     if not local:
-        del told["inner steps"]
-    return told
+        del cells["inner steps"]
+    return cells
 
 
 def _known(number: int | None) -> str:

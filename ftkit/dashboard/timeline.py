@@ -1,7 +1,7 @@
-"""Turn listings and changes of a job's keys into moments: what happened, in the words of the job.
+"""Turn listings and changes of a job's etcd keys into human-readable events (`Moment` objects).
 
-Pure. After a gap in the watch the new listing is compared with what was known, so that nothing that still
-shows is passed over.
+This module does no I/O. After a gap in the watch, the new listing is compared with the known keys, so that
+every change that is still visible is reported.
 """
 
 from __future__ import annotations
@@ -18,29 +18,33 @@ from ftkit.etcd.keys import KINDS, JobKeys
 
 NUM_SPANS = 60
 NUM_NAMES = 40
-"""Names of a quorum that are kept for the picture of its past."""
+"""The maximum number of member names stored per quorum for the membership chart."""
 
 
 class Moment(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that happened."""
+    """One event in the life of a job."""
 
     event: str
-    """`epoch`, `joined`, `vanished`, `departed`, `abort`, `ticket`, `request` or `acknowledged`."""
+    """The kind of event.
+
+    It is `epoch` (a new quorum), `joined`, `vanished`, `departed`, `abort`, `ticket` (a join request),
+    `request` or `acknowledged`.
+    """
     text: str
     replica_id: str = ""
     epoch: int = 0
     time: float | None = None
-    """When it happened, where its key says so; None: just now, or unknown when `earlier`."""
+    """The time stored in the key. None means now, or an unknown time if `earlier` is set."""
     earlier: bool = False
-    """It happened before the watch began."""
+    """Whether the event happened before the watch began."""
 
     def stamped(self, now: float) -> Moment:
-        """Return it with the time at which it was told, if it happens now and its key does not say when."""
+        """Return the event with `now` as its time, unless it already has a time or predates the watch."""
         return msgspec.structs.replace(self, time=now) if self.time is None and not self.earlier else self
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True):
-    """One quorum of the past."""
+    """One quorum in the job's history."""
 
     epoch: int
     time: float
@@ -50,7 +54,7 @@ class Span(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Timeline:
-    """What is known of a job's keys, and the moments that each change of them means."""
+    """A job's known keys, and the translation of their changes into events."""
 
     def __init__(self, job: str, *, tickets: bool = False) -> None:
         self.known: dict[str, bytes] = {}
@@ -62,7 +66,7 @@ class Timeline:
         self._last: Quorum | None = None
 
     def listed(self, keys: Mapping[str, bytes], *, num_history: int = 10) -> list[Moment]:
-        """Take a listing; the first one yields the last quorums and who is there now."""
+        """Apply a listing and return its events. The first listing yields recent quorums and live groups."""
         first, self.complete = not self.complete, True
         if first:
             history = sorted(key for key in keys if key.startswith(f"{self._prefix}timeline/"))
@@ -73,12 +77,12 @@ class Timeline:
         for key in sorted(keys, key=self._order):
             if self.known.get(key) != keys[key]:
                 moments += self.changed(key, keys[key])
-        if first:  # who is live is so now, all else has happened before
+        if first:  # Live groups are current information. All other events predate the watch.
             return [m if m.event == "joined" else msgspec.structs.replace(m, earlier=True) for m in moments]
         return moments
 
     def changed(self, key: str, value: bytes | None) -> list[Moment]:
-        """Take one change; a value of None means that the key is gone."""
+        """Apply one key change and return its events. A value of None means that the key was deleted."""
         before = self.known.pop(key, None)
         if value is not None:
             self.known[key] = value
@@ -88,13 +92,13 @@ class Timeline:
         return [] if moment is None else [moment]
 
     def _order(self, key: str) -> tuple[int, str]:
-        """Order the keys of one listing as a story: history, those who are there, the rest."""
+        """Return a sort key that puts the history first, then departed and live groups, then the rest."""
         order = ("timeline", "epoch", "departed", "members", "tickets", "control", "abort")
         section = key.removeprefix(self._prefix).partition("/")[0]
         return (order.index(section) if section in order else len(order)), key
 
     def _moment(self, section: str, name: str, before: bytes | None, found: object) -> Moment | None:
-        """Say what it means that a key was written, or is gone (None)."""
+        """Return the event, if any, for a key that was written or deleted (`found` is None)."""
         match found:
             case None if section == "members":
                 return Moment(event="vanished", replica_id=name, text=f"{name} is no longer live")
@@ -102,7 +106,7 @@ class Timeline:
                 what, _, who = name.partition("/")
                 return Moment(event="acknowledged", replica_id=who, text=f"{what} of {who} acknowledged")
             case str() if section == "members":
-                text = f"{name}: a record that cannot be read: {found}"
+                text = f"{name}: its member record cannot be read: {found}"
                 return Moment(event="joined", replica_id=name, text=text)
             case Record():
                 known = None if before is None else decode(before, Record)
@@ -115,14 +119,14 @@ class Timeline:
                 return self._quorum(found)
             case Departed(replica_id=who):
                 where = f" on {found.host}" if found.host else ""
-                text = f"{who} ended{where}: {found.how or 'unknown'}, version {found.version}"
+                text = f"{who} exited{where}: {found.how or 'unknown'}, version {found.version}"
                 return Moment(event="departed", replica_id=who, text=text)
             case Abort(epoch=quorum_id, by=by):
                 text = f"quorum {quorum_id} aborted by {by or 'unknown'}: {found.why or 'no reason given'}"
                 return Moment(event="abort", replica_id=by, epoch=quorum_id, text=text)
             case Control(replica_id=who):
                 by = f" by {found.by}" if found.by else ""
-                return Moment(event="request", replica_id=who, text=f"{found.what} of {who} asked for{by}")
+                return Moment(event="request", replica_id=who, text=f"{found.what} of {who} requested{by}")
             case Ticket(replica_id=who, epoch=quorum_id) if self._tickets:
                 what = "wants to leave" if found.leaving else f"asks for quorum {quorum_id}"
                 text = f"{who} {what}, version {found.version}"
@@ -130,7 +134,7 @@ class Timeline:
         return None
 
     def _quorum(self, quorum: Quorum) -> Moment | None:
-        if quorum == self._last:  # `epoch` and its copy under `timeline` are one event
+        if quorum == self._last:  # The `epoch` key and its copy under `timeline` are the same event.
             return None
         self._last = quorum
         names = [seat.replica_id for seat in quorum.seats]
@@ -148,7 +152,7 @@ class Timeline:
         if quorum.seats:
             highest = quorum.newest()
             behind = [seat.replica_id for seat in quorum.seats if seat.version != highest]
-            if not quorum.after:  # else its members have trained on since it was formed
+            if not quorum.after:  # Otherwise the version is outdated, because the members kept training.
                 text += f", version {highest}"
             text += f", {_some(behind)} must heal" if behind else ""
         return Moment(event="epoch", text=text, epoch=quorum.id, time=quorum.time or None)

@@ -1,1 +1,1 @@
-"""Run replica groups as local processes: start, restart, drain, end; none is left behind."""
+"""Run replica groups as local processes: start, restart, drain and stop them, and leave no process behind."""

@@ -1,4 +1,4 @@
-"""Give a launch an etcd of its own that lives exactly as long as the launch does."""
+"""Run an embedded etcd server for exactly the duration of one launch."""
 
 from __future__ import annotations
 
@@ -17,26 +17,29 @@ if TYPE_CHECKING:
 
 _LOOK_S = 0.5
 _LONGEST_S = 60.0
-"""Between two attempts to start it again."""
+"""The maximum number of seconds between two attempts to restart etcd."""
 
 
 @contextlib.contextmanager
 def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
-    """Start an etcd, yield its URL, end it; the guardian knows it by the run's folder, where its data lies.
+    """Start an etcd, yield its URL, and stop it on exit.
 
-    Should it die meanwhile, it is started again with its data: training goes on until then, but nobody could
-    come back, and the next launch might get its port.
+    The data is stored in the run's folder, which is how the guardian (the process reaper) recognizes this
+    etcd.
 
-    That is etcd's usual one when it is free, so that `ftkit status` finds it without being told.
+    If etcd dies, it is restarted with its data. Training continues during the outage, but without a restart
+    no replica could rejoin, and another launch might take the port.
+
+    The server uses etcd's default port if that is free, so that `ftkit status` finds it without flags.
     """
-    from ftkit.etcd.embedded import EtcdServer  # imports grpc: only when it is needed
+    from ftkit.etcd.embedded import EtcdServer  # This import loads grpc, so it is deferred.
 
     server = EtcdServer(data_dir=Path(folder, "usual"), client_port=DEFAULT_PORT)
     try:
         if not is_free(DEFAULT_PORT):
-            raise EtcdUnavailable("somebody has its port")
+            raise EtcdUnavailable("etcd's default port is in use")
         server.start(wait=False)
-        server.wait_ready()  # two launches at one moment may both take that port: one of them fails
+        server.wait_ready()  # Two concurrent launches may both try this port, and one of them fails.
     except EtcdUnavailable:
         server = EtcdServer(data_dir=Path(folder, "data"))
     over = threading.Event()
@@ -56,13 +59,15 @@ def _look_after(server: EtcdServer, over: threading.Event, say: Callable[[str], 
         if server.process is None or server.process.poll() is None:
             wait_s, has_died = _LOOK_S, False
         elif not has_died:
-            has_died = True  # look once more: at its end the launch kills all that is left
+            # Wait one more interval: the launch may be killing its processes because it is exiting.
+            has_died = True
         else:
             if wait_s == _LOOK_S:
-                why = f" ({server.last_words()})" if server.process.returncode > 0 else ""  # not by a signal
+                # A server killed by a signal logs no reason.
+                why = f" ({server.last_words()})" if server.process.returncode > 0 else ""
                 say(f"the etcd of this run has died{why}: starting it again, with its data")
             wait_s = min(2 * wait_s, _LONGEST_S)
             try:
                 server.start(wait=False)
-            except OSError as error:  # too many processes, say
+            except OSError as error:  # For example, the process limit was reached.
                 say(f"etcd could not be started: {error}")

@@ -1,7 +1,8 @@
-"""Decide what is done with the ranks of one replica group: start, end, restart, give up.
+"""Decide when to start, stop, restart or abandon the ranks of one replica group.
 
-Pure: a state machine that is told what has happened and returns what is now to be done; time and randomness
-are handed in. It does not know what a process is: the supervisor starts and ends them.
+This is a pure state machine: it receives events and returns actions, and time and randomness are arguments.
+The supervisor starts and stops the actual processes. An incarnation is one run of a group, from a start to
+the next exit.
 
     waiting ── due ──> running ── a rank fails, or stop ──> ending ── last rank gone ──> waiting | over
 """
@@ -17,15 +18,15 @@ from ftkit.errors import FINAL_EXIT, LEFT_EXIT
 from ftkit.launcher.spec import LaunchSpec
 
 RANKS_GRACE_S = 5.0
-"""How long the other ranks of a group may take to end when one has failed, before they are killed."""
+"""The seconds that the remaining ranks have to exit after one rank fails, before they are killed."""
 EARLY_RESTARTS = 2
-"""Of a group whose script fails before it has ever joined the job: its fault is mostly the script's own."""
+"""The restart limit for a group that has never joined the job, which usually means a bug in the script."""
 JITTER = 0.25
-"""Delays are spread over ± this fraction, so that groups do not start in step with each other."""
+"""The fraction by which restart delays vary in both directions, so that groups do not restart together."""
 
 
 class Phase(Enum):
-    """Where a group is in its life."""
+    """The lifecycle phase of a replica group."""
 
     WAITING = auto()
     RUNNING = auto()
@@ -34,21 +35,21 @@ class Phase(Enum):
 
 
 class Act(Enum):
-    """What is to be done with the group's ranks."""
+    """An action that the supervisor applies to the group's ranks."""
 
     SPAWN = auto()
-    """Start all of them."""
+    """Start all ranks."""
     TERMINATE = auto()
-    """Send SIGTERM to those that are alive."""
+    """Send SIGTERM to the ranks that are still running."""
     KILL = auto()
 
 
 Effect: TypeAlias = "Act | str"
-"""A text is for the user."""
+"""An action for the supervisor, or a message for the user."""
 
 
 def describe(code: int) -> str:
-    """Return an exit status in words: `exit 1`, `SIGKILL`."""
+    """Format an exit status, for example as `exit 1` or `SIGKILL`."""
     if code >= 0:
         return f"exit {code}"
     try:
@@ -58,26 +59,26 @@ def describe(code: int) -> str:
 
 
 class GroupMachine:
-    """The life of one replica group over all its incarnations."""
+    """The lifecycle of one replica group across all of its restarts."""
 
     def __init__(self, spec: LaunchSpec, index: int, *, uniform: Callable[[], float], now: float) -> None:
         self.name = spec.replica_ids()[index]
         self.index = index
         self.phase = Phase.WAITING
         self.exit_code: int | None = None
-        """Set once the group is over, as a shell shows it: a death by signal n is 128 + n."""
+        """The final exit code, set when the phase is OVER. As in a shell, signal n gives 128 + n."""
         self.places = [*range(spec.num_ranks)]
-        """Which of its ranks the group still has: one that fails again and again may be left out."""
+        """The original indices of the remaining ranks. A rank that fails repeatedly may be dropped."""
         self.joined = False
-        """Whether its script has ever joined the job."""
+        """Whether the group's script has ever joined the job."""
         self.was_asked = False
-        """Whether this incarnation has trained, and left because it was asked to."""
+        """Whether this incarnation trained and then left on request."""
         self._spec = spec
         self._uniform = uniform
         self._restarts = 0
-        """Restarts in a row."""
+        """The number of consecutive restarts."""
         self.due: float | None = now
-        """When it has something to do, whatever else happens."""
+        """The time of the next scheduled start or kill, if there is one."""
         self._started = now
         self._alive: set[int] = set()
         self._failure: tuple[int, int] | None = None
@@ -85,7 +86,7 @@ class GroupMachine:
         self._stopping = False
 
     def tick(self, now: float) -> list[Effect]:
-        """Take note of the time."""
+        """Return the actions that are due at time `now`."""
         if self.due is None or now < self.due:
             return []
         self.due = None
@@ -97,30 +98,30 @@ class GroupMachine:
         return [f"{self.name}: grace period over, killing rank {left}", Act.KILL]
 
     def stop(self, now: float, *, at_once: bool = False) -> list[Effect]:
-        """End the group for good: at once, or with its grace period."""
+        """Stop the group permanently, either immediately or after its grace period."""
         if self.phase is Phase.OVER:
             return []
         self._stopping = True
         if self.phase is Phase.WAITING:
-            # Between two incarnations: it failed and its restart is called off; never started is no failure.
-            return self._over(self._code, "not started again, launch is stopping")
+            # Cancel the pending restart and keep the last exit code, which is 0 if the group never started.
+            return self._over(self._code, "not restarted, because the launcher is stopping")
         if at_once:
             self.phase, self.due = Phase.ENDING, None
             return [Act.KILL]
-        if self.phase is Phase.ENDING:  # SIGTERM has been sent, and the deadline stands
+        if self.phase is Phase.ENDING:  # SIGTERM was already sent. Keep the existing deadline.
             return []
         self.phase, self.due = Phase.ENDING, now + self._spec.grace_s
         return [Act.TERMINATE]
 
     def rank_exited(self, rank: int, code: int, now: float) -> list[Effect]:
-        """Take note that a rank has ended; `code` is negative when a signal has ended it."""
+        """Record that a rank has exited. `code` is negative if a signal killed the rank."""
         self._alive.discard(rank)
         effects: list[Effect] = []
         if code != 0 and self._failure is None:
             self._failure = rank, code
             if self._alive and self.phase is Phase.RUNNING:
                 self.phase, self.due = Phase.ENDING, now + min(RANKS_GRACE_S, self._spec.grace_s)
-                text = f"{self.name}: rank {rank} ended ({describe(code)}), ending the other ranks"
+                text = f"{self.name}: rank {rank} failed ({describe(code)}), stopping the other ranks"
                 effects = [text, Act.TERMINATE]
         return effects if self._alive else effects + self._all_gone(now)
 
@@ -129,21 +130,21 @@ class GroupMachine:
         return 0 if self._failure is None else self._failure[1]
 
     def _all_gone(self, now: float) -> list[Effect]:
-        """Say whether the group is started again, and after what delay."""
+        """Decide whether and when to restart the group, now that all of its ranks have exited."""
         spec, code, ran_s = self._spec, self._code, now - self._started
         after = f"after {ran_s:.1f} s"
         if code == 0 or (self._stopping and code == LEFT_EXIT):
-            how = "left in order" if self._stopping or self.was_asked else "ended well"
+            how = "left gracefully" if self._stopping or self.was_asked else "ended well"
             return self._over(0, f"{how} {after}")
         if self._stopping and code in (-signal.SIGTERM, 128 + signal.SIGTERM):
-            # A rank without a manager yet (it still imports) ends so, and loses nothing.
-            return self._over(0, f"ended by SIGTERM, as it was asked to {after}")
+            # A rank that has no manager yet (it is still importing) dies from SIGTERM and loses nothing.
+            return self._over(0, f"stopped by SIGTERM as requested {after}")
         ended = f"{describe(code)} {after}"
         restarts = 1 if ran_s >= spec.healthy_after_s else self._restarts + 1
         if self._stopping:
-            return self._over(code, f"{ended}; ended while launch was stopping")
+            return self._over(code, f"{ended}; not restarted, because the launcher is stopping")
         if code == FINAL_EXIT:
-            return self._over(code, f"{ended}; what ended it (exit {code}) does not go away by a restart")
+            return self._over(code, f"{ended}; exit code {code} marks an error that a restart cannot fix")
         if spec.max_restarts == 0:
             return self._over(code, f"{ended}; restarts are off (--max-restarts 0)")
         if 0 <= spec.max_restarts < restarts:
@@ -175,7 +176,7 @@ class GroupMachine:
 
 
 def restart_delay(spec: LaunchSpec, restarts: int, uniform: float) -> float:
-    """Return the wait before so many restarts in a row (from 1); `uniform` lies in [0, 1)."""
+    """Return the delay before consecutive restart number `restarts` (from 1). `uniform` is in [0, 1)."""
     # The exponent is capped: 2 ** 2000 would overflow for a group that never stops failing.
     base = min(spec.max_restart_delay_s, spec.restart_delay_s * 2.0 ** min(restarts - 1, 64))
     return base * (1.0 + JITTER * (2.0 * uniform - 1.0))

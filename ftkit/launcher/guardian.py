@@ -1,8 +1,9 @@
-"""End every process of a launch, whether that has ended in order or was killed.
+"""Kill every remaining process of a launch, whether the launcher exited normally or was killed.
 
-`Guardian` runs this file as a script of the standard library alone, so that it costs little. The run is known
-by its folder: its processes have the name of that in their environment, because the pipe for their news lies
-there, and the etcd that was started for them has it on its command line.
+The guardian is a process reaper. `Guardian` runs this file as a script that imports only the standard
+library, which keeps it cheap. The run's folder identifies the processes: its path is in the environment of
+every rank and keeper (sidecar agent), because the status pipe is stored there, and it is on the command line
+of the embedded etcd.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 KEEPER_GRACE_S = 3.0
-"""How long side processes may take to end by themselves: keepers tell etcd of their trainer's death."""
+"""The seconds that side processes have to exit, so that keepers can report their trainer's death to etcd."""
 
 
 class Guardian:
-    """The side process that ends the others, and deletes the run's folder; a context manager."""
+    """A context manager for the side process that kills leftover processes and deletes the run's folder."""
 
     def __init__(self, folder: str, env: Mapping[str, str]) -> None:
-        """`env` must not name a folder: a launch inside a launch cleans up after itself."""
+        """Start the guardian. `env` must not contain a run's folder: a nested launch does its own cleanup."""
         self._folder = folder
         self._env = env
         self._process = self._start()
@@ -37,12 +38,12 @@ class Guardian:
         self.end()
 
     def check(self) -> None:
-        """Start another guardian when this one has been killed."""
+        """Start a new guardian process if the current one was killed."""
         if self._process.poll() is not None:
             self._process = self._start()
 
     def end(self) -> int:
-        """Let the run's last processes end, and this one; return how many had to be killed."""
+        """Wait for the guardian to clean up and exit. Return the number of processes that it had to kill."""
         if self._process.stdin is None or self._process.stdin.closed:
             return 0
         self.check()
@@ -61,36 +62,37 @@ class Guardian:
 
 
 def die_with_parent() -> Callable[[], None]:
-    """Return what a child runs before its program so that it ends when this process does.
+    """Return a `preexec_fn` that makes the kernel kill the child when this process exits.
 
-    The kernel watches the thread that started the child: start children from a thread that lives on.
+    The kernel watches the thread that started the child, so start children from a long-lived thread.
     """
     import ctypes
 
-    prctl = ctypes.CDLL(None, use_errno=True).prctl  # looked up here: a forked child should load nothing
+    # Resolve this now, because a forked child should not load libraries.
+    prctl = ctypes.CDLL(None, use_errno=True).prctl
     parent = os.getpid()
 
     def before_exec() -> None:
         prctl(1, int(signal.SIGKILL), 0, 0, 0)  # PR_SET_PDEATHSIG
-        if os.getppid() != parent:  # it died in between: the signal would never come
+        if os.getppid() != parent:  # The parent died before prctl(), so the signal would never arrive.
             os._exit(1)
 
     return before_exec
 
 
 def main() -> None:
-    """Wait for the end of launch, then for that of its processes, and kill those that stay."""
+    """Wait for the launcher to exit, then for its processes, and kill the processes that remain."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # those are for launch
+        signal.signal(number, signal.SIG_IGN)  # These signals are meant for the launcher.
     folder = sys.argv[1]
-    if not sys.stdin.read():  # launch was killed, and its ranks have not heard of it
+    if not sys.stdin.read():  # The launcher was killed, so its ranks are still running.
         for pid in set(processes("environ", folder)) - set(processes("cmdline", "ftkit.keeper")):
             kill(pid)
     deadline = time.monotonic() + KEEPER_GRACE_S
     while processes("environ", folder) and time.monotonic() < deadline:
         time.sleep(0.1)
     killed: set[int] = set()
-    for _ in range(20):  # again: a process may have forked while we looked
+    for _ in range(20):  # Repeat, because a process may have forked during the scan.
         if not (left := processes("environ", folder)):
             break
         killed |= {pid for pid in left if kill(pid)}
@@ -102,18 +104,18 @@ def main() -> None:
 
 
 def processes(where: str, text: str) -> list[int]:
-    """Return all other processes in whose `environ` or `cmdline` the text stands."""
+    """Return the ids of all other processes whose `environ` or `cmdline` file contains `text`."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
-            with contextlib.suppress(OSError):  # gone, or another user's
+            with contextlib.suppress(OSError):  # The process has exited or belongs to another user.
                 if os.fsencode(text) in (entry / where).read_bytes():
                     found.append(int(entry.name))
     return found
 
 
 def kill(pid: int) -> bool:
-    """Send SIGKILL; say whether there was anybody to send it to."""
+    """Send SIGKILL to a process, and return True if the signal could be sent."""
     try:
         os.kill(pid, signal.SIGKILL)
     except (ProcessLookupError, PermissionError):

@@ -1,6 +1,6 @@
-"""Hear how the groups are doing: from their keepers, and from a thread that asks whether etcd answers.
+"""Receive status messages from the groups' keepers (sidecar agents) and from a thread that probes etcd.
 
-All write lines into one named pipe (`ftkit.keeper.news`). What follows from them is decided in `standing`.
+All senders write lines to one named pipe (see `ftkit.keeper.news`). The `standing` module interprets them.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ _DECODER: msgspec.json.Decoder[News] = msgspec.json.Decoder(News)
 
 
 class Hearing:
-    """The pipe, in the run's folder, and the thread; a context manager."""
+    """A context manager for the status pipe in the run's folder and the thread that probes etcd."""
 
     def __init__(self, folder: str) -> None:
         self.path = os.path.join(folder, "news")
         os.mkfifo(self.path, 0o600)
-        # For writing, too: a pipe that nobody can write to is always at its end.
+        # Open the pipe for writing too, because a pipe without a writer always returns end-of-file.
         self._pipe = os.open(self.path, os.O_RDWR | os.O_NONBLOCK)
         self._rest = b""
         self._ended = threading.Event()
@@ -43,25 +43,26 @@ class Hearing:
         os.close(self._pipe)
 
     def read(self) -> list[News]:
-        """Return the news that has come."""
+        """Return the status messages that have arrived since the last call."""
         with contextlib.suppress(BlockingIOError):
             while data := os.read(self._pipe, 65536):
                 self._rest += data
         *lines, self._rest = self._rest.split(b"\n")
         news = []
         for line in lines:
-            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):  # another release of ftkit
+            # Skip lines from other ftkit releases.
+            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
                 news.append(_DECODER.decode(line))
         return news
 
     def ask_etcd(self, settings: Settings) -> None:
-        """Have etcd's trouble told, if it has any, long before the groups have imported what they need."""
+        """Probe etcd in the background, to report problems long before the groups finish their imports."""
         self._inquiry = threading.Thread(target=self._ask, args=(settings,), daemon=True)
         self._inquiry.start()
 
     def _ask(self, settings: Settings) -> None:
-        """Ask until etcd answers, and tell each new trouble."""
-        from ftkit.etcd.client import Etcd  # imports grpc
+        """Query etcd until it answers, and report each new error."""
+        from ftkit.etcd.client import Etcd  # This import loads grpc, so it is deferred.
 
         herald = Herald(self.path, "")
         with Etcd(etcd_settings(settings, timeout_s=_ANSWER_S)) as etcd:

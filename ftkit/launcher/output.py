@@ -1,4 +1,4 @@
-"""Bring the output of many ranks to one terminal, line by line, each with the name of who said it."""
+"""Merge the output of many ranks into one terminal, and prefix each line with its rank's name."""
 
 from __future__ import annotations
 
@@ -11,48 +11,51 @@ from typing import IO
 
 _COLOURS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 _LONGEST_LINE = 64 * 1024
-"""Output without line ends must not eat the memory."""
+"""The length at which a line is split, so that output without newlines cannot exhaust memory."""
 
 
 class Console:
-    """The terminal that all write to; what it cannot take, on a full disk, say, is lost."""
+    """The shared output stream. Lines that cannot be written, for example on a full disk, are dropped."""
 
     def __init__(self, out: IO[str], *, colour: bool, width: int) -> None:
         if isinstance(out, io.TextIOWrapper):
-            out.reconfigure(errors="replace")  # a terminal may lack a character that a rank prints
+            # The terminal's encoding may lack a character that a rank prints.
+            out.reconfigure(errors="replace")
         self._out = out
         self._colour = colour
         self._width = width
         self._lock = threading.Lock()
 
     def line(self, label: str, text: str, index: int = 0) -> None:
-        """Write one line under a label."""
+        """Write one line with a label as its prefix."""
         head = f"[{label}]"
         if self._colour:
             head = f"\x1b[{_COLOURS[index % len(_COLOURS)]}m{head}\x1b[0m"
-        # `ftkit launch … | head`: the training is worth more than its log.
+        # A write error, as in `ftkit launch … | head`, must not stop training.
         with self._lock, contextlib.suppress(OSError, ValueError):
             self._out.write(f"{head}{' ' * max(0, self._width - len(label))} {text}\n")
             self._out.flush()
 
 
 def pass_on(output: IO[str], console: Console, label: str, index: int, log: Path | None = None) -> None:
-    """Read one rank's output to its end; each line goes to the console, and to the log file if there is one.
+    """Copy one rank's output line by line to the console and the optional log file, until end-of-file.
 
-    `output` takes a carriage return for the end of a line, too: progress bars use it.
+    `output` must also treat a carriage return as a line end, because progress bars use it.
     """
-    told = False
+    reported = False
 
     def keep(text: str) -> None:
-        nonlocal told
+        nonlocal reported
         if log is not None:
             try:
                 with log.open("a", encoding="utf-8") as file:
                     file.write(text)
-            except OSError as error:  # a full disk costs lines of the log file, not the training
-                if not told:
-                    console.line(label, f"log file {log} lacks lines: {error}", index)
-                told = True
+            except OSError as error:  # A full disk loses log lines, but must not stop training.
+                if not reported:
+                    console.line(
+                        label, f"log file {log} is missing lines because a write failed: {error}", index
+                    )
+                reported = True
 
     keep(f"--- {label} started {time.strftime('%Y-%m-%d %H:%M:%S')}\n")
     with output:

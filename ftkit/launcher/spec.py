@@ -1,6 +1,6 @@
-"""Say what is launched: the command line and the environment of each rank.
+"""Build the command line and the environment of each launched rank.
 
-Pure: it reads no environment and starts nothing; the caller hands the environment in.
+This module reads no environment variables and starts no process. The caller passes the environment in.
 """
 
 from __future__ import annotations
@@ -18,47 +18,47 @@ _OTHER_GROUP = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     *("FTKIT_GROUP_RANK", "FTKIT_GROUP_WORLD_SIZE", "FTKIT_MASTER_ADDR", "FTKIT_MASTER_PORT"),
 )
-"""Variables that would describe the group of a surrounding torchrun or scheduler."""
+"""The variables that an enclosing torchrun or scheduler may have set. Ranks must not inherit them."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LaunchSpec:
-    """N replica groups that all run `argv`; times in seconds."""
+    """The description of a launch: `num_groups` replica groups that all run `argv`. Times are in seconds."""
 
     argv: tuple[str, ...]
     num_groups: int
     nproc: int | None = None
-    """Ranks of each group, which hear of each other as by torchrun; None: a process that hears of nobody."""
+    """The ranks per group, which get torchrun's variables. None means one process without those variables."""
     min_nproc: int | None = None
-    """With how few ranks a group may go on when some fail again and again; None: with all."""
+    """The minimum ranks per group after repeatedly failing ranks are dropped. None means all ranks."""
     prefix: str = "trainer"
     first_index: int = 0
     devices_per_group: int = 0
-    """GPUs of each group, as CUDA_VISIBLE_DEVICES; 0: leave it as it is."""
+    """The GPUs per group, assigned through CUDA_VISIBLE_DEVICES. 0 leaves that variable unchanged."""
     max_restarts: int = 10
-    """Restarts of a group in a row, without a healthy period in between; -1: no limit, 0: never restart."""
+    """The maximum consecutive restarts without a healthy run. -1 means no limit, and 0 disables restarts."""
     restart_delay_s: float = 1.0
-    """Before the first of them; doubled for each more."""
+    """The delay before the first restart. It doubles with each consecutive restart."""
     max_restart_delay_s: float = 60.0
     healthy_after_s: float = 60.0
-    """A group that ran this long is healthy: its count of restarts begins anew."""
+    """The run time after which a group counts as healthy and its restart count is reset."""
     grace_s: float = 30.0
-    """Between SIGTERM and SIGKILL."""
+    """The time between SIGTERM and SIGKILL."""
     log_dir: Path | None = None
 
     def __post_init__(self) -> None:
-        """Refuse what cannot be run."""
+        """Raise ConfigError if the minimum number of ranks exceeds the number of ranks."""
         if self.least_ranks > self.num_ranks:
             raise ConfigError(f"--min-nproc-per-group {self.least_ranks}: a group has {self.num_ranks} ranks")
 
     @property
     def num_ranks(self) -> int:
-        """How many processes a group has when all is well."""
+        """The number of processes in a group that has not dropped any rank."""
         return 1 if self.nproc is None else self.nproc
 
     @property
     def least_ranks(self) -> int:
-        """With how few of them it may go on."""
+        """The minimum number of ranks with which a group may continue."""
         return self.num_ranks if self.min_nproc is None else self.min_nproc
 
     def replica_ids(self) -> list[str]:
@@ -92,14 +92,15 @@ def rank_environment(
     port: int,
     places: Sequence[int],
 ) -> dict[str, str]:
-    """Return the environment of one rank; `port` is where its group's ranks meet.
+    """Return the environment of one rank. `port` is the rendezvous port of its group.
 
-    `places` are those of all ranks that the group had at first which it has now.
+    `places` holds the original indices of the ranks that the group still has.
     """
     count = len(places)
     env = {**base, "FTKIT_REPLICA_ID": spec.replica_ids()[index]}
     env[REPLICA_INDEX] = env["REPLICA_GROUP_ID"] = str(spec.first_index + index)
-    env.setdefault("NUM_REPLICA_GROUPS", str(spec.num_groups))  # as scripts for torchft expect both
+    # Scripts written for torchft expect both variables.
+    env.setdefault("NUM_REPLICA_GROUPS", str(spec.num_groups))
     for name in _OTHER_GROUP:
         env.pop(name, None)
     if spec.nproc is not None:
@@ -111,19 +112,20 @@ def rank_environment(
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(port),
         }
-    # Without it each process starts a thread per core, and N groups on one machine fight over them.
+    # Otherwise each process starts one thread per core, and groups on one machine compete for the cores.
     env.setdefault("OMP_NUM_THREADS", "1")
     env.setdefault("PYTHONUNBUFFERED", "1")
     if spec.devices_per_group or count < spec.num_ranks:
         devices = _devices(spec, base, index)
-        if count < spec.num_ranks <= len(devices):  # that of a rank that was left out may be broken
+        # Skip the GPU of a dropped rank, because it may be broken.
+        if count < spec.num_ranks <= len(devices):
             devices = [devices[place] for place in places]
         env["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
     return env
 
 
 def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]:
-    """Return the GPUs of one group, out of those that launch itself may see: all, if groups get none each."""
+    """Return one group's share of the launcher's visible GPUs, or all of them if none are assigned."""
     first, count = index * spec.devices_per_group, spec.devices_per_group
     visible = base.get("CUDA_VISIBLE_DEVICES")
     if visible is None:

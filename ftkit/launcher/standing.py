@@ -1,7 +1,7 @@
-"""Say how the launched groups stand in the job: what they wait for, when training begins, when one is back.
+"""Report the launched groups' progress: what they wait for, when training begins and when they rejoin.
 
-Pure: it absorbs what their keepers tell (`ftkit.keeper.news`) and what becomes of their processes, and
-returns lines for the user. Time is an argument.
+This module does no I/O. It receives status messages from the groups' keepers (sidecar agents, see
+`ftkit.keeper.news`) and process events, and returns lines for the user. Time is an argument.
 """
 
 from __future__ import annotations
@@ -14,58 +14,58 @@ from dataclasses import dataclass, field
 from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Trains
 
 PATIENCE_S = 2.0
-"""A wait is told when it has lasted so long; most are over before."""
+"""The seconds that a wait must last before it is reported. Most waits are shorter."""
 LEFT_S = 30.0
-"""Who was asked to leave should have ended so long after it has left; else it is told, once."""
+"""The seconds that a group has to exit after leaving on request, before a single warning is printed."""
 SETTLED_S = 0.5
-"""And when its reason has stood for so long: one follows the other while a group joins."""
+"""The seconds that the reason for a wait must be stable to be reported. It changes often during a join."""
 
 
 @dataclass(slots=True)
 class _Group:
-    """One replica group, over all its incarnations."""
+    """The status of one replica group across all of its restarts."""
 
     out_since: float
-    """Since when it has not trained: its first start, its end, or the beginning of a wait."""
+    """The time since which the group has not trained: its first start, its exit or the start of a wait."""
     runs: bool = False
     joined: bool = False
-    """Whether its keeper has told anything since the last start."""
+    """Whether the group's keeper has sent any message since the last start."""
     trains: bool = False
     missed: bool = False
-    """Whether the user is to hear of it when it trains (again)."""
+    """Whether to notify the user when the group starts or resumes training."""
     step: int | None = None
-    """The last one that is known; None: it has never trained."""
+    """The last known step, or None if the group has never trained."""
     unit: str = "step"
     end: Ends | None = None
-    """What it has told at its end, since its last start; before that, only with which step it began."""
+    """The exit message since the last start. Until it arrives, only the group's first step is known."""
     was_in_quorum: bool = False
-    """Since its last start."""
+    """Whether the group has been in a quorum since its last start."""
     overdue_at: float = math.inf
-    """When to say that it has left because it was asked to, and its process has not ended."""
+    """The time at which to warn that the group left on request but its process has not exited."""
     why: str = ""
     why_since: float = 0.0
-    told: set[str] = field(default_factory=set)
-    """Reasons for the present wait that the user has heard."""
+    reported: set[str] = field(default_factory=set)
+    """The reasons for the current wait that have already been reported."""
 
 
 class Standing:
-    """How the groups of one launch stand."""
+    """The status of all groups of one launch."""
 
     def __init__(self, job: str, names: Iterable[str], now: float) -> None:
         self._job = job
         self._groups = {name: _Group(now) for name in names}
         self._first_quorum = 0
         self._etcd = ""
-        """Why etcd cannot be used, until it can."""
+        """The current etcd error, or an empty string while etcd is usable."""
 
     def started(self, name: str, now: float) -> None:
-        """The group's processes were started."""
+        """Record that the group's processes were started."""
         group = self._groups[name]
         group.runs, group.joined, group.why, group.why_since = True, False, "", now
         group.end, group.was_in_quorum, group.overdue_at = None, False, math.inf
 
     def ended(self, name: str, now: float) -> None:
-        """A process of the group has ended, and so the group will."""
+        """Record that a process of the group has exited, which means that the whole group will exit."""
         group = self._groups[name]
         if group.trains:
             group.out_since = now
@@ -73,30 +73,30 @@ class Standing:
         group.missed = True
 
     def has_joined(self, name: str) -> bool:
-        """Say whether the group's keeper has told anything since its last start."""
+        """Return True if the group's keeper has sent any message since the last start."""
         return self._groups[name].joined
 
     def was_asked(self, name: str) -> bool:
-        """Say whether the group has trained since its last start, and left because it was asked to."""
+        """Return True if the group has trained since its last start and then left on request."""
         group = self._groups[name]
         return group.was_in_quorum and group.end is not None and group.end.asked
 
     def has_trained(self, name: str) -> bool:
-        """Say whether it has trained then, and left of its own accord."""
+        """Return True if the group has trained since its last start and did not leave on request."""
         return self._groups[name].was_in_quorum and not self.was_asked(name)
 
     def has_finished(self, name: str) -> bool:
-        """Say whether it has told then that training has come to its own end."""
+        """Return True if the group has reported since its last start that training is complete."""
         end = self._groups[name].end
         return end is not None and end.finished
 
     def finished(self, name: str) -> list[str]:
-        """The group has ended by itself, without a failure."""
+        """Return the lines to print for a group that exited successfully without being stopped."""
         never = not self.has_joined(name)
-        return [f"{name}: its script ended without joining job {self._job}"] if never else []
+        return [f"{name}: its script exited without joining job {self._job}"] if never else []
 
     def hear(self, news: News, now: float) -> list[str]:
-        """Take one piece of news, and return what the user should know at once."""
+        """Process one status message, and return the lines to print immediately."""
         if isinstance(news, EtcdAnswers):
             before, self._etcd = self._etcd, news.trouble
             if news.trouble == before:
@@ -127,7 +127,7 @@ class Standing:
         first = not self._first_quorum
         self._first_quorum = self._first_quorum or news.epoch
         if news.epoch > self._first_quorum and group.step is None:
-            group.missed = True  # it comes later than the others
+            group.missed = True  # The group joins later than the first quorum.
         if not first:
             return []
         more = news.num_members - len(news.members)
@@ -136,44 +136,47 @@ class Standing:
 
     def _trains(self, name: str, group: _Group, step: int, now: float) -> list[str]:
         again = "" if group.step is None else " again"
-        tell = group.missed or bool(group.told and group.step is not None)
+        tell = group.missed or bool(group.reported and group.step is not None)
         known = max(other.step or 0 for other in self._groups.values())
         lost = group.missed and step < known and not any(g.trains for g in self._groups.values())
         group.trains, group.missed, group.step, group.why = True, False, step, ""
-        group.told.clear()
+        group.reported.clear()
         lines = [f"{name}: training{again} at {group.unit} {step}, after {_duration(now - group.out_since)}"]
         if lost:
             lines.append(
-                f"no group was left that had the state of {group.unit} {known}: a script that loads its "
-                "newest checkpoint goes on from there, any other one begins anew"
+                f"no remaining group had the state of {group.unit} {known}: a script that loads its "
+                "newest checkpoint resumes from there, and any other script starts from scratch"
             )
         return lines if tell else []
 
     def tick(self, now: float) -> list[str]:
-        """Return what the groups have been waiting for, if they have for a while, and it was not told."""
+        """Return lines about waits that have lasted long enough and have not been reported yet."""
         waiting: dict[str, list[str]] = {}
         lines = []
         for name, group in self._groups.items():
             if group.runs and now >= group.overdue_at:
                 group.overdue_at = math.inf
-                lines.append(f"{name} has left the job, but not ended: a thread of its script may still run")
+                lines.append(
+                    f"{name} has left the job, but has not exited: a thread of its script may still be "
+                    "running"
+                )
             if self._etcd or not group.runs or group.trains or (group.joined and not group.why):
-                continue  # of etcd the user has heard already
+                continue  # An etcd problem has already been reported.
             if now < max(group.out_since + PATIENCE_S, group.why_since + SETTLED_S):
                 continue
             if not group.joined and group.missed:
-                continue  # it was started again: how long that takes is known by now
-            why = (
-                group.why
-                or f"waiting for the script to join job {self._job} (it has yet to import and build)"
+                continue  # The group was restarted, and the user already knows how long its startup takes.
+            why = group.why or (
+                f"waiting for the script to join job {self._job} (it may still be importing or building "
+                "its model)"
             )
-            if _kind(why) not in group.told:
-                group.told.add(_kind(why))
+            if _kind(why) not in group.reported:
+                group.reported.add(_kind(why))
                 waiting.setdefault(why, []).append(name)
         return lines + [f"{', '.join(names)}: {why}" for why, names in waiting.items()]
 
     def at_end(self) -> str:
-        """Say how far the groups had come."""
+        """Describe how far training had progressed, for the launcher's final message."""
         trained = [group for group in self._groups.values() if group.step is not None]
         if trained:
             last = max(trained, key=lambda group: (group.step, group.end is not None))
@@ -183,7 +186,7 @@ class Standing:
 
 
 def _kind(why: str) -> str:
-    """Return a reason without its numbers, which change as time passes."""
+    """Remove the numbers from a reason, because they change over time."""
     return re.sub(r"[\d.]+", "", why)
 
 

@@ -1,6 +1,6 @@
-"""Run replica groups to their end: one loop that tells the groups what happens and does what they want.
+"""Run replica groups until they exit, in a loop that feeds events to each group and applies its actions.
 
-What is done is decided in `group`. A thread for each rank passes its output on.
+The state machine in `group` makes the decisions. One thread per rank forwards that rank's output.
 """
 
 from __future__ import annotations
@@ -26,36 +26,39 @@ from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standing import Standing
 
 _LOOK_S = 0.05
-"""The loop looks so often for what has happened."""
+"""The polling interval of the main loop, in seconds."""
 SAME_S = 1.0
-"""Signals that follow each other so fast are one request, which a wrapper such as `timeout` may double."""
+"""The seconds within which repeated signals count as one. A wrapper such as `timeout` may send two."""
 _LAST_WORDS_S = 0.05
-"""What a rank has written comes before the news of its end; its keeper may hold the pipe open for longer."""
+"""The seconds to wait for a rank's last output before reporting its exit.
+
+The wait is bounded because the rank's keeper (sidecar agent) may keep the pipe open for longer.
+"""
 NOT_STARTED = 127
-"""The exit code of a rank that could not be started, as a shell has it."""
+"""The exit code for a rank that could not be started, following the shell's convention."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Rank:
-    """A rank that runs. It leads a session of its own: a Ctrl-C in the terminal reaches launch alone."""
+    """A running rank. It has its own session, so that Ctrl-C in the terminal reaches only the launcher."""
 
     group: GroupMachine
     number: int
     process: subprocess.Popen[str]
 
     def terminate(self) -> None:
-        """Ask it to end; not its data loader's workers, which must live until it has finished its step."""
+        """Send SIGTERM to the rank only. Its data loader workers must keep running until the step ends."""
         os.kill(self.process.pid, signal.SIGTERM)
-        os.kill(self.process.pid, signal.SIGCONT)  # a stopped process would not hear of it
+        os.kill(self.process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
 
     def kill(self) -> None:
-        """End it and all of its session. Until it is waited for, its id can belong to nobody else."""
+        """Kill the rank's whole process group. Its id cannot be reused until the rank is reaped."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
 
 class Supervisor:
-    """Starts the groups of a spec, keeps them running as that says, and ends them all."""
+    """The loop that starts the groups of a `LaunchSpec`, restarts them as specified and stops them."""
 
     def __init__(
         self,
@@ -75,7 +78,7 @@ class Supervisor:
         self._notices = notices
         self._guardian = guardian
         self._signals: list[signal.Signals] = []
-        """Those that ask launch to stop, and how many of them have been heeded."""
+        """The stop signals received so far. `_heeded` counts the ones that have been handled."""
         self._heeded = 0
         self._signalled_at = -SAME_S
         now = time.monotonic()
@@ -85,25 +88,26 @@ class Supervisor:
         ]
         self._failed: list[GroupMachine] = []
         self._failed_after: tuple[str, int] | None = None
-        """Who has told that training has finished, and with which exit code the rest of its script failed."""
+        """The name and exit code of a group whose script failed after it had finished training."""
         self._trained_well = False
-        """Whether the script of a group that has trained has come to its end."""
+        """Whether any group has trained and then run its script to a successful end."""
         self._ports: dict[int, int] = {}
-        """Where the ranks of each group meet."""
+        """The rendezvous port of each group."""
         self._ranks: dict[int, _Rank] = {}
-        """By their process ids."""
+        """The running ranks by process id."""
         self._outputs: dict[int, threading.Thread] = {}
-        """Threads that pass on what they write, also of those that have ended."""
+        """The threads that forward the ranks' output, including those of ranks that have exited."""
 
     def run(self) -> int:
-        """Run all groups to their end; return 0, or the exit code of the first that failed.
+        """Run all groups until they exit. Return 0, or the exit code of the first group that failed.
 
-        Only the main thread can, since it receives the signals.
+        Call this method from the main thread, because it installs signal handlers.
         """
         if self._spec.log_dir is not None:
             self._spec.log_dir.mkdir(parents=True, exist_ok=True)
         stops = [signal.SIGTERM, signal.SIGINT]
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # after nohup a hangup is no reason to stop
+        # Under nohup, SIGHUP must not stop the launch.
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
             stops.append(signal.SIGHUP)
         before = {n: signal.signal(n, self._note_signal) for n in stops}
         try:
@@ -137,7 +141,9 @@ class Supervisor:
     def _stop(self, name: str, now: float) -> None:
         if self._heeded == 1:
             grace = f"{self._spec.grace_s:g} s"
-            self._say(f"{name}: groups have {grace} to leave at a step boundary; again to kill")
+            self._say(
+                f"{name}: groups have {grace} to leave at a step boundary; repeat the signal to kill them"
+            )
         elif self._heeded == 2:
             self._say(f"{name} again: killing all groups")
         for group in self._groups:
@@ -157,7 +163,7 @@ class Supervisor:
             self._failed.append(group)
 
     def _spawn(self, group: GroupMachine) -> None:
-        """Start the ranks of a new incarnation of a group."""
+        """Start or restart all ranks of a group."""
         spec, name, now = self._spec, group.name, time.monotonic()
         if spec.nproc is not None:
             self._ports[group.index] = free_port(self._ports.values())
@@ -196,15 +202,15 @@ class Supervisor:
             output.start()
 
     def _reap(self) -> None:
-        """Take note of who has ended."""
+        """Reap the child processes that have exited, and update their groups."""
         now = time.monotonic()
-        with contextlib.suppress(ChildProcessError):  # there is nobody left
+        with contextlib.suppress(ChildProcessError):  # No child process is left.
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 rank = self._ranks.get(ended.si_pid)
-                if rank is None:  # a guardian, or one that the first process of a container inherits
+                if rank is None:  # This is a guardian, or an orphan inherited as a container's first process.
                     os.waitpid(ended.si_pid, 0)
                     continue
-                rank.kill()  # the rest of its session
+                rank.kill()  # Kill the processes that the rank left behind.
                 del self._ranks[ended.si_pid]
                 code, group = rank.process.wait(), rank.group
                 self._outputs[ended.si_pid].join(_LAST_WORDS_S)
@@ -220,12 +226,12 @@ class Supervisor:
                     self._say(*self._standing.finished(group.name))
 
     def _hear(self) -> None:
-        """Take what the groups' keepers have told."""
+        """Process the pending status messages from the groups' keepers."""
         for news in self._hearing.read():
             self._say(*self._standing.hear(news, time.monotonic()))
 
     def _clean_up(self) -> None:
-        """Leave no process behind, whatever has happened."""
+        """Kill all remaining processes, regardless of how the loop ended."""
         for rank in self._ranks.values():
             rank.kill()
         for rank in self._ranks.values():
@@ -244,7 +250,7 @@ class Supervisor:
                 name, code = self._failed_after
                 self._say(
                     f"training has finished, but the rest of the script has failed on {name} (exit {code}), "
-                    "and no other group has come to its end"
+                    "and no other group has completed the script"
                 )
                 return code
             if not self._signals:

@@ -19,7 +19,7 @@ function s(tag, attributes, ...children) {
   return node;
 }
 
-// -- words for numbers --------------------------------------------------------------------------
+// -- formatting ---------------------------------------------------------------------------------
 
 const now = () => Date.now() / 1000 - behind;
 
@@ -50,9 +50,11 @@ const ago = (seconds) => `${duration(now() - seconds)} ago`;
 const known = (value, show) => (value === null || value === undefined ? "–" : show(value));
 const milliseconds = (seconds) => `${(seconds * 1000).toFixed(seconds < 0.01 ? 2 : 1)} ms`;
 const plural = (n, thing) => `${n} ${thing}${n === 1 ? "" : "s"}`;
+// The JSON keeps the released names, in which "epoch" means a quorum.
+const stateLabel = (state) => (state === "in epoch" ? "in quorum" : state);
 const slug = (text) => text.replace(/[^a-z]+/g, "-");
 
-// -- pictures -----------------------------------------------------------------------------------
+// -- charts -------------------------------------------------------------------------------------
 
 const room = (id, least) => Math.max(least, $(id).clientWidth);
 
@@ -90,12 +92,12 @@ function rateChart(rates) {
 
 function lanes(spans, moments) {
   const timed = spans.filter((e) => e.time > 0);
-  if (!timed.length) return h("p", {className: "muted"}, "No epoch yet.");
+  if (!timed.length) return h("p", {className: "muted"}, "No quorum has formed yet.");
   const names = [...new Set(timed.flatMap((e) => e.members))].sort().slice(0, 30);
   const end = Math.max(now(), timed[timed.length - 1].time + 1), from = timed[0].time;
   const width = room("lanes", 480), row = 20, left = 130, foot = 18, height = names.length * row + foot;
   const x = (t) => left + ((t - from) / (end - from)) * (width - left - 4);
-  const svg = s("svg", {width, height, role: "img", "aria-label": "who was in which epoch"});
+  const svg = s("svg", {width, height, role: "img", "aria-label": "members of each quorum"});
   const write = (px, py, text, anchor) => {
     const node = s("text", {x: px, y: py, "text-anchor": anchor});
     node.textContent = text;
@@ -103,19 +105,19 @@ function lanes(spans, moments) {
   };
   names.forEach((name, i) => write(left - 8, i * row + 14, name.length > 18 ? `${name.slice(0, 17)}…` : name, "end"));
   const deaths = moments.filter((m) => m.time && (m.event === "departed" || m.event === "vanished"));
-  timed.forEach((epoch, i) => {
+  timed.forEach((quorum, i) => {
     const until = i + 1 < timed.length ? timed[i + 1].time : end;
     const span = (a, b) => Math.max(1, x(b) - x(a) - 1);
-    for (const name of epoch.members) {
+    for (const name of quorum.members) {
       const lane = names.indexOf(name);
       if (lane < 0) continue;
       const title = s("title");
-      title.textContent = `epoch ${epoch.epoch}, ${plural(epoch.num_members, "member")}: ${epoch.reason}`;
-      const died = deaths.find((m) => m.replica_id === name && m.time > epoch.time && m.time < until);
-      svg.append(s("rect", {x: x(epoch.time), y: lane * row + 4, width: span(epoch.time, died ? died.time : until), height: row - 8,
-        class: epoch.epoch % 2 ? "odd" : "even"}, title));
+      title.textContent = `quorum ${quorum.epoch}, ${plural(quorum.num_members, "member")}: ${quorum.reason}`;
+      const died = deaths.find((m) => m.replica_id === name && m.time > quorum.time && m.time < until);
+      svg.append(s("rect", {x: x(quorum.time), y: lane * row + 4, width: span(quorum.time, died ? died.time : until), height: row - 8,
+        class: quorum.epoch % 2 ? "odd" : "even"}, title));
     }
-    if (span(epoch.time, until) > 26) write(x(epoch.time) + span(epoch.time, until) / 2, height - 4, epoch.epoch, "middle");
+    if (span(quorum.time, until) > 26) write(x(quorum.time) + span(quorum.time, until) / 2, height - 4, quorum.epoch, "middle");
   });
   for (const moment of moments) {
     const lane = names.indexOf(moment.replica_id);
@@ -141,7 +143,7 @@ function figures() {
   const live = Object.entries(board.counts).reduce((n, [k, v]) => n + (k === "gone" || k === "suspect" ? 0 : v), 0);
   const age = board.epoch_time ? ` for ${duration(now() - board.epoch_time)}` : "";
   return [
-    figure(board.epoch || "–", `epoch${age}${board.epoch_reason ? ` · ${board.epoch_reason}` : ""}`),
+    figure(board.epoch || "–", `quorum${age}${board.epoch_reason ? ` · ${board.epoch_reason}` : ""}`),
     figure(known(board.step, String), `${unit()}${board.step_time ? ` · ${ago(board.step_time)}` : ""}`),
     figure(known(rate, (r) => r.toFixed(2)), `steps/s${wait === null ? "" : ` · waits up to ${milliseconds(wait)} per step`}`),
     figure(live, `replica groups live · at least ${board.min_replicas} needed`),
@@ -161,11 +163,11 @@ function members() {
   if (!board.rows.length) return h("p", {className: "muted"}, "No replica group is running.");
   const inner = board.local ? [["inner steps", "num"], ["inner/s", "num"]] : [["steps/s", "num"]];
   const head = [["rank", "num"], ["replica"], ["state"], [unit(), "num"], ...inner, [""], ["compute + wait"],
-    ["healed", "num"], ["told", "num"], ["process"], ["note"]];
+    ["healed", "num"], ["reported", "num"], ["process"], ["note"]];
   const rows = board.rows.map((r) => h("tr", {},
     h("td", {className: "num"}, known(r.rank, String)),
     h("td", {className: "name", title: r.replica_id}, r.replica_id, r.num_ranks > 1 ? ` (${r.num_ranks} ranks)` : ""),
-    h("td", {}, h("span", {className: `dot s-${slug(r.state)}`}), r.state),
+    h("td", {}, h("span", {className: `dot s-${slug(r.state)}`}), stateLabel(r.state)),
     h("td", {className: "num"}, known(r.step, String)),
     board.local ? h("td", {className: "num"}, known(r.inner_steps, String)) : [],
     h("td", {className: "num"}, known(board.local ? r.inner_steps_per_s : r.steps_per_s, (v) => v.toFixed(2))),
@@ -184,17 +186,17 @@ function members() {
 function moments() {
   return h("ol", {}, [...board.moments].reverse().map((m) => h("li", {},
     h("time", {}, m.time ? clock(m.time) : "earlier"),
-    h("span", {className: `dot e-${slug(m.event)}`, title: m.event}), h("span", {}, m.text))));
+    h("span", {className: `dot e-${slug(m.event)}`, title: m.event === "epoch" ? "quorum" : m.event}), h("span", {}, m.text))));
 }
 
 function rest() {
-  const lists = [["Departed lately", board.departed], ["Requests not yet acknowledged", board.requests],
+  const lists = [["Recently departed", board.departed], ["Requests not yet acknowledged", board.requests],
     ["Keys that cannot be read", board.broken]].filter(([, items]) => items.length);
   $("rest").hidden = !lists.length;
   return lists.flatMap(([title, items]) => [h("h2", {}, title), h("ul", {}, items.map((i) => h("li", {}, i)))]);
 }
 
-// What has not changed is left alone, so that text can be selected and lists keep their place.
+// Re-render a section only if its data changed, so that text selections and scroll positions survive.
 function put(id, of, make) {
   const key = JSON.stringify(of);
   if (shown[id] === key) return;
@@ -212,39 +214,39 @@ function show() {
   document.body.className = quiet ? "gone-quiet" : "";
   $("contact").textContent = board && !quiet ? "live" : "";
   if (quiet) banner("alarm", `The dashboard has not answered for ${duration((Date.now() - heard) / 1000)}; trying again.`);
-  else banner("alarm", board && board.etcd_error ? `etcd: ${board.etcd_error}.${board.state === "training" ? " Training goes on without it for a while." : ""} What is shown may be old.` : "");
+  else banner("alarm", board && board.etcd_error ? `etcd: ${board.etcd_error}.${board.state === "training" ? " Training continues without etcd for a limited time." : ""} The data shown may be out of date.` : "");
   if (!board) return;
   document.title = `${board.job}: ${board.state}`;
   $("job").textContent = board.job;
   $("state").textContent = board.state;
   $("state").className = `pill ${board.state === "empty" && board.epoch ? "lost" : slug(board.state)}`;
   banner("reason", board.reason);
-  $("counts").textContent = Object.entries(board.counts).map(([state, n]) => `${n} ${state}`).join(" · ");
+  $("counts").textContent = Object.entries(board.counts).map(([state, n]) => `${n} ${stateLabel(state)}`).join(" · ");
   $("figures").replaceChildren(...figures());
   put("rate", [board.rates, $("rate").clientWidth], () => rateChart(board.rates));
   put("members", [board.rows, board.num_hidden, board.local], members);
-  for (const told of $("members").querySelectorAll("time")) told.textContent = ago(Number(told.dateTime));
+  for (const cell of $("members").querySelectorAll("time")) cell.textContent = ago(Number(cell.dateTime));
   $("lanes").replaceChildren(lanes(board.spans, board.moments));
   put("moments", board.moments, moments);
   put("rest", [board.departed, board.requests, board.broken], rest);
 }
 
-// -- each second --------------------------------------------------------------------------------
+// -- polling ------------------------------------------------------------------------------------
 
 async function look() {
   const answer = await fetch("state.json", {signal: AbortSignal.timeout(QUIET_MS)});
   if (!answer.ok) return;
-  const told = await answer.json();
-  board = told.board;
+  const state = await answer.json();
+  board = state.board;
   heard = Date.now();
-  behind = heard / 1000 - told.at;
+  behind = heard / 1000 - state.at;
 }
 
 (async () => {
   for (;;) {
     if (document.hidden) heard = Date.now();
     else {
-      await look().catch(() => {}); // when this lasts, `show` says so
+      await look().catch(() => {}); // `show` displays an alert if the failures persist.
       try { show(); } catch (error) { console.error(error); }
     }
     await new Promise((resume) => setTimeout(resume, 1000));
