@@ -1,4 +1,4 @@
-"""What the tests of the command share: a running command."""
+"""Shared fixtures for the CLI tests, which run `ftkit` as a subprocess."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DEADLINE_S = 30.0
 
 
 def eventually(condition: Callable[[], object], what: str, within_s: float = DEADLINE_S) -> None:
-    """Wait until the condition holds, or fail and say what did not happen."""
+    """Wait until the condition is true, or fail with a message that includes `what`."""
     deadline = time.monotonic() + within_s
     while not condition():
         assert time.monotonic() < deadline, f"not within {within_s:g} s: {what}"
@@ -25,7 +25,7 @@ def eventually(condition: Callable[[], object], what: str, within_s: float = DEA
 
 
 def alive(pid: int) -> bool:
-    """Say whether a process exists and has not ended (a zombie has)."""
+    """Return True if the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -33,7 +33,7 @@ def alive(pid: int) -> bool:
 
 
 class Running:
-    """A running `ftkit` whose output is collected as it comes."""
+    """A running `ftkit` process whose output is collected in the background."""
 
     def __init__(self, words: Sequence[str], cwd: Path, env: dict[str, str]) -> None:
         self.process = subprocess.Popen(
@@ -69,14 +69,14 @@ class Running:
         )
 
     def wait(self, within_s: float = DEADLINE_S) -> int:
-        """Wait for the end and return the exit code."""
+        """Wait for the process to exit and return its exit code."""
         code = self.process.wait(within_s)
         for thread in self._threads:
             thread.join(within_s)
         return code
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the command alone."""
+        """Send a signal to the command's own process, but not to its children."""
         self.process.send_signal(number)
 
     @property

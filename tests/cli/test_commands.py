@@ -1,4 +1,4 @@
-"""`ftkit status`, `watch`, `drain`, `evict` against a real etcd, and what all commands have in common."""
+"""Tests of `ftkit status`, `watch`, `drain` and `evict` against a real etcd, and of shared CLI behavior."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def test_status_shows_the_job(start: Start, put: Put, where: tuple[str, ...]) ->
     assert any(line.split()[:3] == ["0", "t0", "44"] for line in run.out)
     run = start("status", "--json", *where)
     assert run.wait() == 0
-    told = json.loads(run.out[0])
-    assert (told["state"], told["epoch"], told["step"], told["members"][0]["host"]) == (
+    status = json.loads(run.out[0])
+    assert (status["state"], status["epoch"], status["step"], status["members"][0]["host"]) == (
         "training",
         3,
         44,
@@ -79,13 +79,13 @@ def test_status_says_why_there_is_no_quorum(start: Start, put: Put, where: tuple
     assert "1 of at least 3 replica groups are ready" in run.text
 
 
-def test_who_forgets_the_name_of_the_job_is_told_which_there_are(start: Start, own_etcd: EtcdServer) -> None:
+def test_status_lists_other_jobs_if_the_job_does_not_exist(start: Start, own_etcd: EtcdServer) -> None:
     with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd:
         for key in ("llm-7/members/a", "llm-7/members/b", "llm-70/epoch"):
             etcd.put(f"/ftkit/{key}", b"{}")
     run = start("status", "--etcd", own_etcd.url)
     assert run.wait() == 0
-    assert "has joined job default yet; etcd knows llm-7, llm-70 (see --job)" in run.text
+    assert "has joined job default yet; other jobs in etcd: llm-7, llm-70 (see --job)" in run.text
 
 
 def test_status_can_be_watched(start: Start, put: Put, where: tuple[str, ...]) -> None:
@@ -95,7 +95,7 @@ def test_status_can_be_watched(start: Start, put: Put, where: tuple[str, ...]) -
     run.says('"replica_id":"t0"')
 
 
-def test_watch_tells_what_happens(
+def test_watch_prints_each_event(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
     put("members/t0", record("t0"))
@@ -109,7 +109,7 @@ def test_watch_tells_what_happens(
 
 
 @pytest.mark.slow
-def test_watch_outlives_an_etcd_that_goes_away(start: Start, own_etcd: EtcdServer) -> None:
+def test_watch_survives_an_etcd_outage(start: Start, own_etcd: EtcdServer) -> None:
     run = start("watch", "--etcd", own_etcd.url)
     with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd:
         etcd.put("/ftkit/default/members/t0", msgspec.json.encode(record("t0")))
@@ -124,7 +124,7 @@ def test_watch_outlives_an_etcd_that_goes_away(start: Start, own_etcd: EtcdServe
     assert not run.err
 
 
-def test_watch_ends_when_asked_to(start: Start, where: tuple[str, ...]) -> None:
+def test_watch_exits_after_the_given_time(start: Start, where: tuple[str, ...]) -> None:
     assert start("watch", "--for", "0.2", *where).wait() == 0
 
 
@@ -143,10 +143,10 @@ def test_a_request_waits_for_the_keepers_acknowledgement(
     assert run.process.poll() is None
     etcd.delete(key)
     assert run.wait() == 0
-    assert f"t0 has taken note: {what}" in run.text
+    assert f"t0 acknowledged the {what} request" in run.text
 
 
-def test_with_wait_it_waits_until_the_group_is_gone(
+def test_drain_with_wait_returns_after_the_group_has_left(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
     put("members/t0", record("t0"))
@@ -161,7 +161,7 @@ def test_with_wait_it_waits_until_the_group_is_gone(
 def test_a_rolling_restart_waits_until_the_group_trains_again(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
-    """Else all would leave within seconds, and a new version that fails would end the job."""
+    """Otherwise all groups would leave within seconds, and a broken new version would stop the job."""
     put("members/t0", record("t0"))
     run = start("drain", "t0", "--wait-back", "--json", *where)
     eventually(lambda: etcd.get(f"/ftkit/{job}/control/drain/t0"), "the request")
@@ -170,10 +170,10 @@ def test_a_rolling_restart_waits_until_the_group_trains_again(
     put("members/t0", msgspec.structs.replace(record("t0"), incarnation="j"))
     time.sleep(0.5)
     assert run.process.poll() is None
-    for quorum_id in (2, 4):  # the others trained on in quorum 3, without it
+    for quorum_id in (2, 4):  # The other groups trained in quorum 3 without t0.
         put("epoch", Quorum(id=quorum_id, seats=(Seat("t0", "j", Version(0, 0)),)))
         time.sleep(0.3)
-    put("stats/t0", Stats(replica_id="t0", incarnation="j", epoch=3, step=7))  # it has healed
+    put("stats/t0", Stats(replica_id="t0", incarnation="j", epoch=3, step=7))  # t0 has healed.
     time.sleep(0.5)
     assert run.process.poll() is None, "it may fail in its first step"
     put("stats/t0", Stats(replica_id="t0", incarnation="j", epoch=4, step=8, committed=1))
@@ -181,7 +181,7 @@ def test_a_rolling_restart_waits_until_the_group_trains_again(
     assert json.loads(run.out[0])["outcome"] == "back"
 
 
-def test_who_need_not_come_back_is_not_said_to_train_again(
+def test_wait_back_reports_when_training_has_finished_instead(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
     put("members/t0", record("t0"))
@@ -193,8 +193,8 @@ def test_who_need_not_come_back_is_not_said_to_train_again(
     assert "t0 has left the job, and training has finished" in run.text
 
 
-def test_who_holds_the_state_of_the_training() -> None:
-    """Only such a group can go on without the one that is asked to leave."""
+def test_only_live_and_up_to_date_members_hold_the_state() -> None:
+    """Only a group that holds the state can continue without the group that is asked to leave."""
 
     def stats(name: str, quorum_id: int) -> Stats:
         return Stats(replica_id=name, incarnation="i", epoch=quorum_id, step=9)
@@ -212,7 +212,7 @@ def test_who_holds_the_state_of_the_training() -> None:
 def test_the_last_group_that_trains_is_kept_until_another_one_does(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
-    """With it the state would be gone: in a rolling restart its predecessor may not be back yet."""
+    """Draining it would lose the state. In a rolling restart, the previous group may not be back yet."""
     put("members/t0", record("t0"))
     put("members/t1", record("t1"))
     put("epoch", Quorum(id=1, seats=(Seat("t0", "i", Version(0, 4)),)))
@@ -238,24 +238,24 @@ def test_the_last_group_that_trains_is_kept_until_another_one_does(
     assert run.wait() == 0
 
 
-def test_an_unknown_replica_is_refused_with_the_names_there_are(
+def test_an_unknown_replica_is_refused_with_a_list_of_live_groups(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
-    """A request left lying for a name that does not exist would hit the first group that takes it."""
+    """A leftover request for an unknown name would apply to the first group that later uses that name."""
     put("members/t0", record("t0"))
     run = start("drain", "t9", *where)
     assert run.wait() == 1
-    assert "no live replica group t9; live are: t0" in run.text
+    assert "no live replica group t9; the live groups are: t0" in run.text
     assert etcd.get(f"/ftkit/{job}/control/drain/t9") is None
 
 
-def test_a_request_that_nobody_heeds_is_withdrawn(
+def test_an_unacknowledged_request_is_withdrawn(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
     put("members/t0", record("t0"))
     run = start("evict", "t0", "--timeout", "0.3", *where)
     assert run.wait() == 1
-    assert "did not take note of evict within 0.3 s. The request is withdrawn" in run.text
+    assert "did not acknowledge the evict request within 0.3 s. The request is withdrawn" in run.text
     assert etcd.get(f"/ftkit/{job}/control/evict/t0") is None
 
 
@@ -269,9 +269,10 @@ def test_without_etcd_a_command_says_so_in_one_line(start: Start) -> None:
         assert "ftkit doctor" in run.err[0]
 
 
-def test_where_there_is_no_etcd_at_all_a_command_says_how_to_come_by_one() -> None:
-    """Who has just begun has never heard of etcd, and `ftkit doctor` finds nothing wrong."""
-    nowhere = ("unshare", "--user", "--map-root-user", "--net")  # the usual port may be in use here
+def test_without_any_etcd_the_error_explains_how_to_start_one() -> None:
+    """A new user may never have heard of etcd, and `ftkit doctor` reports no problem in this case."""
+    # The default port may be in use on this machine.
+    nowhere = ("unshare", "--user", "--map-root-user", "--net")
     if subprocess.run([*nowhere, "true"], capture_output=True, check=False).returncode != 0:
         pytest.skip("needs the right to make a network namespace")
     clean = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
@@ -293,7 +294,7 @@ def test_a_wrong_setting_is_one_line_and_code_2(start: Start) -> None:
     assert "Traceback" in run.text
 
 
-def test_a_slip_of_the_pen_is_said_to_be_one(start: Start) -> None:
+def test_a_mistyped_flag_or_path_gets_a_short_error(start: Start) -> None:
     run = start("launch", "--groups", 1, "--timout=3", "--", "true")
     assert run.wait() == 2
     assert "ftkit launch: error: unrecognized arguments: --timout=3; did you mean --timeout?" in run.text
@@ -303,7 +304,7 @@ def test_a_slip_of_the_pen_is_said_to_be_one(start: Start) -> None:
 
 
 @pytest.mark.slow
-def test_help_teaches_with_examples(start: Start) -> None:
+def test_help_includes_examples(start: Start) -> None:
     for command in ("launch", "status", "watch", "drain", "evict", "doctor"):
         run = start(command, "--help")
         assert run.wait() == 0
@@ -314,7 +315,7 @@ def test_help_teaches_with_examples(start: Start) -> None:
 
 @pytest.mark.slow
 def test_status_imports_no_torch_and_no_other_command() -> None:
-    """It is asked for in a hurry: importing torch would take seconds."""
+    """The command must start quickly, and importing torch would take seconds."""
     code = """
 import sys
 from ftkit.cli.main import main
@@ -327,7 +328,7 @@ print("heavy:", [m for m in heavy if m in sys.modules])
 
 
 @pytest.mark.slow
-def test_a_benchmark_that_is_ended_takes_its_etcd_along(start: Start, tmp_path: Path) -> None:
+def test_a_terminated_benchmark_stops_its_etcd(start: Start, tmp_path: Path) -> None:
     run = start("bench", "steady", env={"TMPDIR": str(tmp_path)})
 
     def launched() -> bool:

@@ -1,4 +1,4 @@
-"""What `ftkit doctor` finds, and what it advises."""
+"""Tests of the findings and advice of `ftkit doctor`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def outcome(run_out: list[str]) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_a_healthy_place_has_no_failures(start: Start, etcd_url: str, job: str) -> None:
+def test_a_healthy_setup_has_no_failures(start: Start, etcd_url: str, job: str) -> None:
     run = start("doctor", "--json", "--etcd", etcd_url, "--job", job)
     assert run.wait() == 0
     found = outcome(run.out)
@@ -73,8 +73,8 @@ def test_timeouts_that_clash_are_named(start: Start) -> None:
     assert "takeover_after (10" in run.text
 
 
-def test_a_full_etcd_is_told(start: Start, tmp_path: Path) -> None:
-    """It still answers reads: without this check all looks well, and no member can register."""
+def test_a_full_etcd_is_reported(start: Start, tmp_path: Path) -> None:
+    """A full etcd still answers reads, so it looks healthy although no member can register."""
     with EtcdServer(data_dir=tmp_path / "etcd", extra=("--quota-backend-bytes=100000",)) as server:
         with Etcd(EtcdSettings(endpoints=(server.url,))) as etcd, pytest.raises(EtcdNoSpace):
             deque(etcd.put(f"/x/{i}", b"x" * 10_000) for i in range(5000))
@@ -91,7 +91,7 @@ def test_an_embedded_etcd_needs_only_its_binary(start: Start) -> None:
 
 
 def test_a_fresh_install_is_clean(start: Start, etcd_server: EtcdServer) -> None:
-    """Nobody can do anything about a warning of what came with ftkit itself."""
+    """A user cannot act on a warning about the etcd that is bundled with ftkit."""
     for words in ((), ("--etcd", etcd_server.url)):
         run = start("doctor", NO_TORCH, "--json", *words)
         assert run.wait() == 0, run.text
@@ -114,13 +114,13 @@ def test_a_fresh_install_is_clean(start: Start, etcd_server: EtcdServer) -> None
         ("3.6.0-rc.1", "ok"),
     ],
 )
-def test_versions_known_to_be_bad_are_told(version: str, status: str) -> None:
+def test_known_bad_etcd_versions_are_reported(version: str, status: str) -> None:
     finding = judge_version(version)
     assert finding.status == status
     assert bool(finding.advice) == (status != "ok")
 
 
-def test_servers_are_judged_together() -> None:
+def test_cluster_checks_combine_the_status_of_all_servers() -> None:
     def server(**more: object) -> EtcdStatus:
         fields = {"endpoint": "http://a:1", "version": "3.6.1", "leader": 1, "cluster_id": 1, "db_size": 1000}
         return EtcdStatus(**{**fields, **more})  # type: ignore[arg-type]
@@ -137,8 +137,8 @@ def test_servers_are_judged_together() -> None:
     assert status("etcd version") == "warn"
 
 
-def test_a_server_that_hangs_up_on_tls_does_not_speak_it() -> None:
-    """What a plain server answers may be lost with the connection, if it is quick to close that."""
+def test_a_reset_during_the_handshake_is_diagnosed_as_missing_tls() -> None:
+    """A plain-text server's reply may be lost if the server closes the connection quickly."""
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def hang_up() -> None:
@@ -148,7 +148,7 @@ def test_a_server_that_hangs_up_on_tls_does_not_speak_it() -> None:
                 except OSError:
                     return
                 connection.recv(1)
-                connection.close()  # with the rest unread: a reset
+                connection.close()  # Closing with unread data sends a TCP reset.
 
         threading.Thread(target=hang_up, daemon=True).start()
         url = f"https://127.0.0.1:{server.getsockname()[1]}"
@@ -157,22 +157,22 @@ def test_a_server_that_hangs_up_on_tls_does_not_speak_it() -> None:
 
 
 @pytest.mark.slow
-def test_kinds_of_unreachable_are_told_apart(etcd_url: str) -> None:
-    def told(url: str, message: str = "no answer") -> str:
+def test_causes_of_an_unreachable_etcd_are_distinguished(etcd_url: str) -> None:
+    def diagnosis(url: str, message: str = "no answer") -> str:
         return diagnose("etcd", Settings.resolve({}, etcd=url), url, message).text
 
-    assert "cannot be resolved" in told("http://no-such-host.invalid:2379")
-    assert "cannot connect" in told("http://127.0.0.1:1")
-    assert "does not speak TLS" in told(etcd_url.replace("http:", "https:"))
+    assert "cannot be resolved" in diagnosis("http://no-such-host.invalid:2379")
+    assert "cannot connect" in diagnosis("http://127.0.0.1:1")
+    assert "does not speak TLS" in diagnosis(etcd_url.replace("http:", "https:"))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         silent.settimeout(1)
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        assert "no leader" in told(url, "etcdserver: no leader")
+        assert "no leader" in diagnosis(url, "etcdserver: no leader")
 
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A CA, a server's certificate for 127.0.0.1 and a client's, made for this run."""
+    """Create a CA, a server certificate for 127.0.0.1 and a client certificate."""
     if shutil.which("openssl") is None:
         pytest.skip("needs openssl to make certificates")
     folder = tmp_path_factory.mktemp("certificates")
@@ -193,8 +193,8 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-def test_troubles_with_certificates_are_told_apart(start: Start, certificates: Path, tmp_path: Path) -> None:
-    """ "Unavailable" is all that gRPC says of each of them."""
+def test_certificate_problems_are_distinguished(start: Start, certificates: Path, tmp_path: Path) -> None:
+    """gRPC reports each of these problems only as "Unavailable"."""
     server_tls = (f"--cert-file={certificates}/server.pem", f"--key-file={certificates}/server.key")
     server_tls += (f"--trusted-ca-file={certificates}/ca.pem", "--client-cert-auth")
     ca = ("--etcd-ca-cert", certificates / "ca.pem")
@@ -205,7 +205,7 @@ def test_troubles_with_certificates_are_told_apart(start: Start, certificates: P
                 0,
                 "etcd write: keys under /ftkit/default/ can be written",
             ),
-            ("--etcd", server.url, *ca): (1, "it refuses the client certificate or wants one"),
+            ("--etcd", server.url, *ca): (1, "the server requires a valid client certificate"),
             ("--etcd", server.url): (1, "its certificate is not accepted"),
             ("--etcd", server.url.replace("https", "http")): (1, "this server speaks TLS, the URL says http"),
         }
@@ -217,9 +217,7 @@ def test_troubles_with_certificates_are_told_apart(start: Start, certificates: P
 
 
 @pytest.mark.slow
-def test_a_missing_or_wrong_user_is_told_from_an_etcd_that_is_down(
-    start: Start, own_etcd: EtcdServer
-) -> None:
+def test_a_missing_or_wrong_user_is_distinguished_from_an_outage(start: Start, own_etcd: EtcdServer) -> None:
     with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd:
         client, _ = etcd.channel.client()
         auth = rpc.AuthStub(client.channel)
@@ -229,7 +227,7 @@ def test_a_missing_or_wrong_user_is_told_from_an_etcd_that_is_down(
     expected = {
         "root:right": (0, "keys under /ftkit/default/ can be written"),
         "root:wrong": (1, "check the password of root"),
-        "": (1, "this etcd wants a user"),
+        "": (1, "this etcd requires a user"),
     }
     runs = {
         user: start("doctor", NO_TORCH, "--etcd", own_etcd.url, env={"ETCDCTL_USER": user})
@@ -241,7 +239,7 @@ def test_a_missing_or_wrong_user_is_told_from_an_etcd_that_is_down(
         assert text in run.text
 
 
-def test_the_address_must_be_ours_and_lead_back_to_us() -> None:
+def test_bind_and_advertise_addresses_must_belong_to_this_machine() -> None:
     assert address("127.0.0.1", "127.0.0.1").status == "ok"
     assert address("0.0.0.0", "127.0.0.1").status == "ok"
     foreign = address("192.0.2.1", "192.0.2.1")
@@ -252,7 +250,7 @@ def test_the_address_must_be_ours_and_lead_back_to_us() -> None:
     assert "--advertise" in astray.advice
 
 
-def test_torch_is_judged() -> None:
+def test_a_missing_old_or_broken_torch_fails_the_check() -> None:
     def statuses(**found: object) -> list[str]:
         return [f.status for f in judge_torch(found)]
 

@@ -1,4 +1,4 @@
-"""`ftkit launch` with real processes: restarts, ends, signals, and that none is left behind."""
+"""Tests of `ftkit launch` with real processes: restarts, exits, signals and cleanup."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ftkit.launcher.supervisor import SAME_S
 from tests.cli.conftest import Running, Start, alive, eventually
 
 NO_ETCD = ("--etcd", "http://127.0.0.1:1")
-"""The scripts here need none; launch itself does not talk to etcd."""
+"""An unreachable etcd. These scripts do not use etcd, and the launcher does not depend on it."""
 FAST = ("--restart-delay", "0.05", "--max-restart-delay", "0.1")
 
 
@@ -51,7 +51,7 @@ def test_all_groups_run_and_their_lines_carry_their_names(start: Start, script: 
     assert "[ftkit]     all 3 replica groups ended well" in run.err
 
 
-def test_a_group_is_told_what_it_is(start: Start, script: Path) -> None:
+def test_a_group_receives_its_identity_in_the_environment(start: Start, script: Path) -> None:
     write(script, "print(*(os.environ.get(n) for n in sys.argv[1:]))")
     names = ("FTKIT_ETCD", "FTKIT_JOB", "FTKIT_REPLICA_ID", "FTKIT_MIN_REPLICAS", "OMP_NUM_THREADS", "RANK")
     more = ("--job", "llm", "--min-replicas", 2, "--first-index", 4)
@@ -74,7 +74,7 @@ def test_launch_expects_its_own_groups_unless_the_user_gives_a_number(
 
 
 def test_a_group_keeps_its_number_over_restarts(start: Start, script: Path, tmp_path: Path) -> None:
-    """A script chooses its files and seeds by it."""
+    """Scripts use the index to choose files and seeds."""
     write(
         script,
         f"""
@@ -89,7 +89,7 @@ if not os.path.exists({str(tmp_path)!r} + '/' + me):
     assert sorted(run.out) == [f"[trainer-{i}] number {i}" for i in (0, 0, 1, 1)]
 
 
-def test_a_groups_settings_are_flags_and_beat_the_variables(start: Start, script: Path) -> None:
+def test_setting_flags_override_environment_variables(start: Start, script: Path) -> None:
     names = ("LEASE_TTL", "TIMEOUT", "PROGRESS_TIMEOUT", "INIT_SYNC", "SUSPECT_GRACE", "KEEPER_LOG")
     write(script, "print(*(os.environ.get('FTKIT_' + n) for n in sys.argv[1:]))")
     flags = ("--lease-ttl", 3, "--timeout", 20, "--progress-timeout", "off", "--no-init-sync")
@@ -119,8 +119,8 @@ def test_every_setting_that_groups_share_is_a_flag_and_no_secret_is(start: Start
     assert "--token" not in flags
 
 
-def test_ranks_of_a_group_can_meet(start: Start, script: Path) -> None:
-    """They get torchrun's variables, with one port per group."""
+def test_the_ranks_of_a_group_share_a_rendezvous_address(start: Start, script: Path) -> None:
+    """The ranks receive torchrun's variables, with one port per group."""
     names = "('RANK', 'WORLD_SIZE', 'LOCAL_RANK', 'MASTER_ADDR', 'MASTER_PORT')"
     write(script, f"print(*(os.environ[n] for n in {names}))")
     run = start("launch", "--groups", 2, "--nproc-per-group", 2, *NO_ETCD, "--", script)
@@ -158,10 +158,8 @@ print('done')
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_who_is_started_again_after_the_others_have_finished_does_not_begin_anew(
-    start: Start, script: Path
-) -> None:
-    """It would take as long as all of the training, and might overwrite its result."""
+def test_a_group_restarted_after_training_finished_does_not_start_over(start: Start, script: Path) -> None:
+    """Starting over would repeat the whole training and might overwrite its result."""
     write(
         script,
         """
@@ -193,7 +191,7 @@ with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_a_script_may_train_several_models_one_after_the_other(start: Start, script: Path) -> None:
-    """That the first has been trained to its end is no reason to leave out the second."""
+    """Finishing the first model must not make the script skip the second model."""
     write(
         script,
         """
@@ -212,15 +210,17 @@ for name in ("first", "second"):
     )
     run = start("launch", "--groups", 2, "--min-replicas", 2, "--etcd", "embedded", *FAST, "--", script)
     assert run.wait() == 0
-    trained = sorted(line for line in run.out if "trained" in line)  # torch may add words of its own
+    trained = sorted(line for line in run.out if "trained" in line)  # torch may print lines of its own.
     assert trained == [f"[trainer-{i}] trained the {name}" for i in (0, 1) for name in ("first", "second")]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fails", ["trainer", "trainer-1"])
 @pytest.mark.usefixtures("fork_server")
-def test_a_script_that_fails_after_training_has_failed(start: Start, script: Path, fails: str) -> None:
-    """Who is started again has nothing left to do, which must not hide it; another group may have done it."""
+def test_a_failure_after_training_fails_the_launch_unless_a_group_succeeds(
+    start: Start, script: Path, fails: str
+) -> None:
+    """A restarted group exits with 0, which must not hide the failure unless another group succeeded."""
     write(
         script,
         """
@@ -241,9 +241,7 @@ sys.exit(3 if me.startswith(sys.argv[1]) else 0)
 
 
 @pytest.mark.slow
-def test_launch_ends_with_the_code_of_the_first_group_that_failed_for_good(
-    start: Start, script: Path
-) -> None:
+def test_launch_exits_with_the_code_of_the_first_permanently_failed_group(start: Start, script: Path) -> None:
     write(script, "print('go'); sys.exit(7 if me == 'trainer-1' else 0)")
     run = start("launch", "--groups", 2, *FAST, "--max-restarts", 2, *NO_ETCD, "--", script)
     assert run.wait() == 7
@@ -255,23 +253,21 @@ def test_a_configuration_error_is_not_restarted(start: Start, script: Path) -> N
     write(script, "sys.exit('unused') if False else sys.exit(2)")
     run = start("launch", "--groups", 1, *FAST, *NO_ETCD, "--", script)
     assert run.wait() == 2
-    assert "does not go away by a restart" in run.text
+    assert "an error that a restart cannot fix" in run.text
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_a_script_that_the_job_refuses_is_not_restarted(start: Start, script: Path) -> None:
-    """It says why, as any error that nobody catches does; the next start would end the same way."""
+    """The error is printed like any uncaught exception, and a restart would fail in the same way."""
     write(script, "import ftkit; ftkit.Manager(outage_grace=100, takeover_after=50)")
     run = start("launch", "--groups", 1, *FAST, *NO_ETCD, "--", script)
     assert run.wait() == 2
     assert run.text.count("ConfigError: ") == 1
-    assert "does not go away by a restart" in run.text
+    assert "an error that a restart cannot fix" in run.text
 
 
-def test_a_rank_that_dies_takes_its_group_along_and_no_other(
-    start: Start, script: Path, tmp_path: Path
-) -> None:
+def test_a_dead_rank_restarts_only_its_own_group(start: Start, script: Path, tmp_path: Path) -> None:
     write(
         script,
         f"""
@@ -288,7 +284,7 @@ print('done')
     )
     run = start("launch", "--groups", 2, "--nproc-per-group", 2, *FAST, *NO_ETCD, "--", script)
     assert run.wait() == 0
-    assert "trainer-0: rank 1 ended (exit 5), ending the other ranks" in run.text
+    assert "trainer-0: rank 1 failed (exit 5), stopping the other ranks" in run.text
     assert "trainer-0: exit 5" in run.text
     assert sorted(x for x in run.out if "done" in x) == [
         f"[trainer-{g}/{r}] done" for g in (0, 1) for r in (0, 1)
@@ -310,12 +306,12 @@ sys.exit(1) if gpu == '2' else print('on', gpu, 'of', os.environ['WORLD_SIZE'])
     assert "restart 2 of 2 in 0.1 s without rank 0, with 1 left" in run.text
 
 
-def test_sigterm_lets_the_groups_leave_in_order(start: Start, script: Path) -> None:
-    """A spot instance's notice: each trainer finishes its step, and launch reports success."""
+def test_sigterm_lets_the_groups_leave_gracefully(start: Start, script: Path) -> None:
+    """As on a spot instance's termination notice, each trainer finishes its step and the launch succeeds."""
     write(
         script,
         """
-signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.2), print('left in order'), sys.exit(0)))
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.2), print('left gracefully'), sys.exit(0)))
 print('ready')
 time.sleep(60)
 """,
@@ -325,11 +321,11 @@ time.sleep(60)
     run.says("[trainer-1] ready")
     run.signal(signal.SIGTERM)
     assert run.wait() == 0
-    assert {f"[trainer-{i}] left in order" for i in (0, 1)} <= set(run.out)
+    assert {f"[trainer-{i}] left gracefully" for i in (0, 1)} <= set(run.out)
 
 
-def test_a_group_that_still_imports_ends_in_order_too(start: Start, script: Path) -> None:
-    """It has no manager yet that could turn SIGTERM into a leave, and no step to lose."""
+def test_sigterm_during_imports_is_not_a_failure(start: Start, script: Path) -> None:
+    """The group has no manager yet that could handle SIGTERM, and it has no step to lose."""
     write(script, "print('importing'); time.sleep(60)")
     run = start("launch", "--groups", 2, *NO_ETCD, "--", script)
     run.says("[trainer-0] importing")
@@ -343,7 +339,7 @@ def test_a_group_that_still_imports_ends_in_order_too(start: Start, script: Path
 def test_launch_says_that_etcd_does_not_answer_and_that_it_does_again(
     start: Start, script: Path, own_etcd: EtcdServer
 ) -> None:
-    """The groups would tell so only when they have imported torch, and built their model."""
+    """The groups would report the problem only after importing torch and building their model."""
     write(script, "time.sleep(300)")
     own_etcd.freeze()
     run = start("launch", "--groups", 2, "--etcd", own_etcd.url, "--", script)
@@ -379,8 +375,8 @@ def test_launch_says_why_etcd_cannot_be_used(start: Start, script: Path, own_etc
         run.wait()
 
 
-def test_https_without_any_certificates_is_told_in_words(start: Start) -> None:
-    """Many containers have none."""
+def test_https_without_ca_certificates_gives_a_clear_error(start: Start) -> None:
+    """Many containers have no CA certificates."""
     etcd, env = ("--etcd", "https://127.0.0.1:1"), {"SSL_CERT_FILE": "/nowhere"}
     launch = start("launch", "--groups", 1, *etcd, "--", "sleep", 300, env=env)
     doctor = start("doctor", "--no-torch", *etcd, env=env)
@@ -393,7 +389,7 @@ def test_https_without_any_certificates_is_told_in_words(start: Start) -> None:
     assert "can listen on" in doctor.text, "the other checks are made"
 
 
-def test_the_command_that_looks_at_the_job_has_all_that_it_needs(start: Start, tmp_path: Path) -> None:
+def test_the_printed_status_command_includes_all_connection_flags(start: Start, tmp_path: Path) -> None:
     (tmp_path / "my ca.pem").touch()
     words = ("--etcd", "127.0.0.1:1", "--etcd-ca-cert", "my ca.pem", "--job", "llm-7")
     run = start("launch", "--groups", 1, *words, "--", "true")
@@ -401,11 +397,11 @@ def test_the_command_that_looks_at_the_job_has_all_that_it_needs(start: Start, t
     assert run.wait() == 0
 
 
-def test_a_script_that_ends_without_having_joined_is_told(start: Start, script: Path) -> None:
-    """It may have forgotten to call its own main function; that all is well would be half the truth."""
+def test_a_script_that_exits_without_joining_is_reported(start: Start, script: Path) -> None:
+    """The script may have forgotten to call its main function, so a plain success would be misleading."""
     run = start("launch", "--groups", 1, *NO_ETCD, "--", write(script, ""))
     assert run.wait() == 0
-    assert "trainer-0: its script ended without joining job default" in run.text
+    assert "trainer-0: its script exited without joining job default" in run.text
 
 
 STUBBORN = """
@@ -414,7 +410,7 @@ child = subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(300)'])
 print(f'pid {os.getpid()} pid {child.pid}')
 time.sleep(300)
 """
-"""Ignores SIGTERM and has a child."""
+"""A script that ignores SIGTERM and has a child process."""
 
 WITH_HELPER = (
     """
@@ -425,13 +421,11 @@ print(f'pid {helper.pid}')
 """
     + STUBBORN
 )
-"""Has also a helper in a session of its own, as a keeper is; such are given 3 s to end by themselves."""
+"""The same script with a helper in its own session, like a keeper. Such helpers get 3 s to exit."""
 
 
 @pytest.mark.slow
-def test_what_ignores_sigterm_is_killed_after_the_grace_with_all_it_started(
-    start: Start, script: Path
-) -> None:
+def test_a_rank_that_ignores_sigterm_is_killed_with_its_children(start: Start, script: Path) -> None:
     run = start("launch", "--groups", 2, "--grace", "0.3", *NO_ETCD, "--", write(script, WITH_HELPER))
     eventually(lambda: len(pids(run)) == 6, "all processes")
     run.signal(signal.SIGINT)
@@ -445,7 +439,7 @@ def test_a_second_signal_does_not_wait_for_the_grace(start: Start, script: Path)
     eventually(lambda: len(pids(run)) == 2, "all processes")
     run.signal(signal.SIGTERM)
     run.says("groups have 600 s")
-    run.signal(signal.SIGTERM)  # a wrapper may pass one on twice
+    run.signal(signal.SIGTERM)  # A wrapper may forward a signal twice.
     time.sleep(SAME_S)
     assert all(alive(pid) for pid in pids(run))
     run.signal(signal.SIGTERM)
@@ -455,16 +449,17 @@ def test_a_second_signal_does_not_wait_for_the_grace(start: Start, script: Path)
 
 @pytest.mark.slow
 def test_no_process_outlives_a_killed_launch(start: Start, script: Path) -> None:
-    """Whatever ends launch, a forgotten trainer would go on under a name that its successor needs."""
+    """An orphaned trainer would keep running under the replica id that its successor needs."""
     run = start("launch", "--groups", 2, "--nproc-per-group", 2, *NO_ETCD, "--", write(script, WITH_HELPER))
     eventually(lambda: len(pids(run)) == 12, "all processes")
     run.signal(signal.SIGKILL)
     eventually(lambda: not [pid for pid in pids(run) if alive(pid)], "the end of all processes", 10)
 
 
-def test_after_nohup_a_hangup_is_no_reason_to_stop(start: Start, script: Path) -> None:
+def test_sighup_is_ignored_under_nohup(start: Start, script: Path) -> None:
     write(script, "print('ready'); time.sleep(0.5); print('done')")
-    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # inherited, as from nohup
+    # The child inherits this disposition, as it would from nohup.
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         run = start("launch", "--groups", 1, *NO_ETCD, "--", script)
     finally:
@@ -481,7 +476,7 @@ def guardians_of(pid: int) -> list[int]:
 
 
 def test_a_killed_guardian_is_replaced(start: Start, script: Path) -> None:
-    """An out-of-memory killer may take it first, and launch next."""
+    """The out-of-memory killer may kill the guardian first and the launcher next."""
     run = start("launch", "--groups", 1, *NO_ETCD, "--", write(script, STUBBORN))
     eventually(lambda: len(pids(run)) == 2, "all processes")
     [first] = guardians_of(run.process.pid)
@@ -491,7 +486,7 @@ def test_a_killed_guardian_is_replaced(start: Start, script: Path) -> None:
     eventually(lambda: not [pid for pid in pids(run) if alive(pid)], "the end of all processes", 10)
 
 
-def test_what_a_finished_rank_leaves_behind_is_ended(start: Start, script: Path) -> None:
+def test_leftover_children_of_a_finished_rank_are_killed(start: Start, script: Path) -> None:
     write(script, "c = subprocess.Popen(['sleep', '300']); print(f'pid {c.pid}')")
     run = start("launch", "--groups", 1, *NO_ETCD, "--", script)
     assert run.wait() == 0
@@ -514,7 +509,7 @@ def test_modules_and_commands_can_be_launched(start: Start, tmp_path: Path) -> N
         assert run.out == ["[trainer-0] module -x"]
     run = start("launch", "--groups", 1, *NO_ETCD, "my_train.py", "--groups", "5")
     assert run.wait() == 0
-    assert run.out == ["[trainer-0] module --groups 5"], "after the program all flags are its own"
+    assert run.out == ["[trainer-0] module --groups 5"], "flags after the program belong to the program"
     run = start("launch", "--groups", 1, *NO_ETCD, "--", "sh", "-c", "echo $FTKIT_REPLICA_ID; exit 0")
     assert run.wait() == 0
     assert run.out == ["[trainer-0] trainer-0"]
@@ -529,12 +524,12 @@ def test_modules_and_commands_can_be_launched(start: Start, tmp_path: Path) -> N
         (("--groups", "2", "--min-replicas", "3", "--", "true"), "no step could ever commit"),
         (("--groups", "x", "--", "true"), "--groups"),
         (("--", "true"), "--groups"),
-        (("--groups", "1", "train.py", "--", "true"), "stands before --"),
-        (("--groups", "2", "--alone", "--", "true"), "would know nothing of each other"),
+        (("--groups", "1", "train.py", "--", "true"), "comes before --"),
+        (("--groups", "2", "--alone", "--", "true"), "the groups would not train together"),
     ],
 )
 @pytest.mark.slow
-def test_a_senseless_command_line_is_refused_with_code_2(
+def test_an_invalid_command_line_is_refused_with_code_2(
     start: Start, words: tuple[str, ...], hint: str
 ) -> None:
     run = start("launch", *words)
@@ -557,7 +552,7 @@ def test_a_senseless_command_line_is_refused_with_code_2(
         ("--prefix", "a/b"),
     ],
 )
-def test_a_senseless_value_is_refused(wrong: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_flag_value_is_refused(wrong: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as refused:
         main(["launch", "--groups", "1", *wrong, "--", "true"])
     assert refused.value.code == 2
@@ -569,7 +564,7 @@ def test_a_senseless_value_is_refused(wrong: tuple[str, str], capsys: pytest.Cap
 def test_the_embedded_etcd_lives_as_long_as_the_launch(
     start: Start, script: Path, tmp_path: Path, how: signal.Signals | None
 ) -> None:
-    """With no word about etcd one is started, launch says so, and neither it nor its data stays."""
+    """If no etcd is specified, the launcher starts and announces one, and later removes it and its data."""
     write(
         script,
         """
@@ -596,7 +591,7 @@ time.sleep(float(sys.argv[1]))
 
 @pytest.mark.slow
 def test_an_embedded_etcd_that_dies_is_started_again(start: Start, script: Path, tmp_path: Path) -> None:
-    """At its address and with its data: the groups would go on without it, but nobody could come back."""
+    """etcd keeps its address and data. Without it, training would continue but no group could rejoin."""
     write(
         script,
         """
@@ -623,8 +618,8 @@ with Etcd(EtcdSettings(endpoints=(os.environ['FTKIT_ETCD'],))) as etcd:
 
 
 @pytest.mark.slow
-def test_asking_for_embedded_in_words_needs_no_explanation(start: Start) -> None:
-    """Each of two launches at one moment has an etcd of its own, though both prefer its usual port."""
+def test_an_explicitly_requested_embedded_etcd_prints_no_explanation(start: Start) -> None:
+    """Two concurrent launches each get their own etcd, although both prefer the default port."""
     words = ("launch", "--groups", 1, "--", "sh", "-c", "echo $FTKIT_ETCD")
     runs = [start(*words, env={"FTKIT_ETCD": "embedded"}) for _ in range(2)]
     for run in runs:
@@ -636,10 +631,10 @@ def test_asking_for_embedded_in_words_needs_no_explanation(start: Start) -> None
 
 @pytest.mark.slow
 def test_a_taken_port_does_not_stop_the_embedded_etcd(start: Start) -> None:
-    """etcd's usual port is only preferred: another launch, or a real etcd, may have it."""
+    """The default port is only a preference, because another launch or a real etcd may be using it."""
     with socket.socket() as taken:
         taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with contextlib.suppress(OSError):  # taken already: all the better
+        with contextlib.suppress(OSError):  # A port that is already in use serves the test equally well.
             taken.bind(("127.0.0.1", 2379))
             taken.listen()
         run = start("launch", "--groups", 1, "--", "sh", "-c", "echo $FTKIT_ETCD")
@@ -660,8 +655,8 @@ def etcds_below(folder: Path) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_a_replica_whose_state_differs_again_and_again_is_not_restarted(start: Start, script: Path) -> None:
-    """Healing does not help it, nor would a new start; the others train to the end."""
+def test_a_replica_that_diverges_repeatedly_is_not_restarted(start: Start, script: Path) -> None:
+    """Neither healing nor a restart would help this replica. The other replicas finish training."""
     write(
         script,
         """
@@ -687,4 +682,4 @@ print("trained")
     trained = sorted(line for line in run.out if "trained" in line)
     assert trained == ["[trainer-0] trained", "[trainer-2] trained"]
     assert run.text.count("StateDiffers: trainer-1 held another state than the others twice in a row") == 1
-    assert "does not go away by a restart" in run.text
+    assert "an error that a restart cannot fix" in run.text

@@ -1,4 +1,4 @@
-"""The command with real training: launch, status, a kill, a drain, and an end in order."""
+"""An end-to-end test of the CLI with real training: launch, status, a kill, a drain and a graceful stop."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ with Manager(None, load, save) as manager:
 @pytest.mark.timeout(240)
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_a_job_is_launched_watched_hurt_and_drained(
+def test_a_job_can_be_launched_inspected_killed_and_drained(
     start: Start, tmp_path: Path, etcd_url: str, job: str
 ) -> None:
-    """Everything that an operator does on a bad day, once."""
+    """Run each command that an operator needs during an incident."""
     (tmp_path / "train.py").write_text(TRAIN)
     where = ("--etcd", etcd_url, "--job", job)
     run = start("launch", "--groups", 2, "--restart-delay", "0.1", *where, "--", "train.py")
@@ -50,15 +50,15 @@ def test_a_job_is_launched_watched_hurt_and_drained(
     def status() -> dict[str, object]:
         look = start("status", "--json", *where)
         assert look.wait() == 0
-        told: dict[str, object] = json.loads(look.out[0])
-        return told
+        report: dict[str, object] = json.loads(look.out[0])
+        return report
 
     def members() -> dict[str, int]:
-        """Return the pids of those in the quorum when it trains."""
-        told = status()
-        rows = told["members"]
+        """Return the pids of the quorum's members, or an empty dict if the job is not training."""
+        report = status()
+        rows = report["members"]
         assert isinstance(rows, list)
-        return {m["replica_id"]: m["pid"] for m in rows} if told["state"] == "training" else {}
+        return {m["replica_id"]: m["pid"] for m in rows} if report["state"] == "training" else {}
 
     run.says("[trainer-0] step 3", 90)
     run.says("[trainer-1] step 3", 90)
@@ -79,12 +79,12 @@ def test_a_job_is_launched_watched_hurt_and_drained(
 
     drain = start("drain", "trainer-0", "--wait", *where)
     assert drain.wait() == 0, drain.text
-    run.says("trainer-0: left in order", 60)
+    run.says("trainer-0: left gracefully", 60)
     eventually(lambda: set(members()) == {"trainer-1"}, "training without trainer-0")
 
     run.signal(signal.SIGTERM)
     assert run.wait() == 0, run.text
     assert "stopped by SIGTERM at step " in run.text
     assert not [pid for pid in before.values() if alive(pid)]
-    told = status()
-    assert told["state"] == "empty", "all have left in order"
+    report = status()
+    assert report["state"] == "empty", "all have left gracefully"

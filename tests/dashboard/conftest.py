@@ -1,4 +1,4 @@
-"""What the tests of the dashboard share: a job's keys in a real etcd."""
+"""Shared fixtures for the dashboard tests, which write a job's keys to a real etcd."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Put = Callable[[str, object], None]
 
 
 def eventually(condition: Callable[[], object], what: str, within_s: float = DEADLINE_S) -> None:
-    """Wait until the condition holds, or fail and say what did not happen."""
+    """Wait until the condition is true, or fail with a message that includes `what`."""
     deadline = time.monotonic() + within_s
     while not condition():
         assert time.monotonic() < deadline, f"not within {within_s:g} s: {what}"
@@ -40,7 +40,7 @@ def put(etcd: Etcd, job: str) -> Put:
 
 @pytest.fixture
 def training(put: Put) -> None:
-    """A job that trains with t0 and t1 in quorum 3."""
+    """Write the keys of a job in which t0 and t1 train in quorum 3."""
     put("config", JobConfig(min_replicas=2, token="s3cret"))
     for name in ("t0", "t1"):
         put(f"members/{name}", Record(replica_id=name, incarnation="i", host="h", pid=7))

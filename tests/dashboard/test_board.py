@@ -1,4 +1,4 @@
-"""What a dashboard shows of a job, given its keys and their changes."""
+"""Tests of the snapshots that a dashboard builds from a job's keys and their changes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Key(NamedTuple):
 
 
 class Scene:
-    """A board, and the etcd that it would be watching."""
+    """A board together with a simulation of the etcd keys that it watches."""
 
     def __init__(self, **limits: int) -> None:
         self.board = Board("j", Policy(**limits))  # type: ignore[arg-type]
@@ -75,8 +75,8 @@ def test_each_member_has_a_state() -> None:
     values = running(*names) | {"epoch": quorum, "members/t5": record("t5"), "members/t6": record("t6")}
     values["tickets/t6"] = Ticket(replica_id="t6", incarnation="i", epoch=8)
     values["tickets/t4"] = Ticket(replica_id="t4", incarnation="i", epoch=8, leaving=True)
-    told = scene.list(values)
-    assert states(told) == {
+    shown = scene.list(values)
+    assert states(shown) == {
         "t0": "in epoch",
         "t1": "healing",
         "t2": "in epoch",
@@ -87,14 +87,14 @@ def test_each_member_has_a_state() -> None:
     }
     scene.put("members/t2", None)
     scene.put("departed/t3", Departed(replica_id="t3", incarnation="i", how="SIGKILL"))
-    told = scene.put("members/t3", None)
-    assert (states(told)["t2"], states(told)["t3"]) == ("suspect", "gone")
-    assert told.counts["suspect"] == 1
-    assert told.reason, "there is a reason why nobody trains"
+    shown = scene.put("members/t3", None)
+    assert (states(shown)["t2"], states(shown)["t3"]) == ("suspect", "gone")
+    assert shown.counts["suspect"] == 1
+    assert shown.reason, "there is a reason why nobody trains"
 
 
-def test_who_has_just_come_is_no_spare() -> None:
-    """A spare stays; whoever is waiting is let in at the next step."""
+def test_a_replica_that_has_just_arrived_is_not_a_spare() -> None:
+    """A spare stays outside the quorum, whereas a waiting replica is admitted at the next step."""
     scene = Scene()
     ticket = Ticket(replica_id="t2", incarnation="i", epoch=8)
     scene.list({"members/t2": record("t2"), **running("t0", "t1")})
@@ -103,26 +103,26 @@ def test_who_has_just_come_is_no_spare() -> None:
 
 def test_a_full_quorum_has_spares_at_once() -> None:
     ticket = Ticket(replica_id="t2", incarnation="i", epoch=8)
-    told = Scene(max_replicas=2).list(
+    shown = Scene(max_replicas=2).list(
         {**running("t0", "t1"), "members/t2": record("t2"), "tickets/t2": ticket}
     )
-    assert states(told)["t2"] == "spare"
+    assert states(shown)["t2"] == "spare"
 
 
-def test_the_reason_is_that_of_status_and_counts_on() -> None:
+def test_the_reason_matches_status_and_its_timer_advances() -> None:
     scene = Scene()
     scene.list(running("t0", "t1"))
     scene.put("tickets/t0", Ticket(replica_id="t0", incarnation="i", epoch=8, version=Version(7, 60)))
-    told = scene.put("abort", Abort(epoch=7, by="t0", why="reset"))
-    assert told.state == "waiting"
-    assert "aborted by t0 (reset); waiting for t1 of quorum 7 to stop, 0.0 s of 60 s" in told.reason
+    shown = scene.put("abort", Abort(epoch=7, by="t0", why="reset"))
+    assert shown.state == "waiting"
+    assert "aborted by t0 (reset); waiting for t1 of quorum 7 to stop, 0.0 s of 60 s" in shown.reason
     assert "30.0 s of 60 s" in scene.look(later=30.0).reason
 
 
-def test_nothing_secret_leaves() -> None:
+def test_a_snapshot_contains_no_secrets() -> None:
     config = JobConfig(token="s3cret-token", token_sha256="s3cret-digest", fingerprint="s3cret-print")
-    told = Scene().list({"config": config, **running("t0", "t1")})
-    text = msgspec.json.encode(told).decode()
+    shown = Scene().list({"config": config, **running("t0", "t1")})
+    text = msgspec.json.encode(shown).decode()
     for secret in ("s3cret", "hunter2", "h:1"):
         assert secret not in text
     broken = Scene().list({"config": b'{"token": "s3cret-token", "schema": "s3cret"}', **running("t0", "t1")})
@@ -135,17 +135,17 @@ def past(number: int, *names: str) -> Key:
     return Key(f"/ftkit/j/timeline/{number:010d}", msgspec.json.encode(quorum))
 
 
-def test_the_past_comes_from_the_history_and_goes_on_with_the_changes() -> None:
+def test_past_quorums_come_from_the_history_and_new_ones_from_the_watch() -> None:
     scene = Scene()
-    told = scene.list(running("t0", "t1"), history=(past(5, "t0"), past(6, "t0", "t2")))
-    assert [s.epoch for s in told.spans] == [5, 6, 7]
-    assert [m.epoch for m in told.moments if m.event == "epoch"] == [5, 6, 7]
-    told = scene.put("epoch", Quorum(id=8, seats=seats("t0"), time=5000.0))
-    assert [(s.epoch, s.members) for s in told.spans][-1] == (8, ("t0",))
-    assert [m.epoch for m in told.moments if m.event == "epoch"] == [5, 6, 7, 8]
+    shown = scene.list(running("t0", "t1"), history=(past(5, "t0"), past(6, "t0", "t2")))
+    assert [s.epoch for s in shown.spans] == [5, 6, 7]
+    assert [m.epoch for m in shown.moments if m.event == "epoch"] == [5, 6, 7]
+    shown = scene.put("epoch", Quorum(id=8, seats=seats("t0"), time=5000.0))
+    assert [(s.epoch, s.members) for s in shown.spans][-1] == (8, ("t0",))
+    assert [m.epoch for m in shown.moments if m.event == "epoch"] == [5, 6, 7, 8]
 
 
-def test_what_went_by_in_a_gap_of_the_watch_is_told_once() -> None:
+def test_quorums_missed_during_a_watch_gap_are_reported_once() -> None:
     scene = Scene()
     values = running("t0", "t1")
     scene.list(values, history=(past(6, "t0"),))
@@ -155,11 +155,11 @@ def test_what_went_by_in_a_gap_of_the_watch_is_told_once() -> None:
     history = [past(8, "t0"), past(9, "t0"), Key("/ftkit/j/timeline/0000000010", newest.value)]
     rest = [scene.key(name, value) for name, value in values.items() if name != "epoch"]
     scene.board.listed([newest, *rest], history, scene.at)
-    told = scene.look()
-    assert [m.epoch for m in told.moments if m.event == "epoch"] == [6, 7, 8, 9, 10]
-    assert [s.epoch for s in told.spans] == [6, 7, 8, 9, 10]
+    shown = scene.look()
+    assert [m.epoch for m in shown.moments if m.event == "epoch"] == [6, 7, 8, 9, 10]
+    assert [s.epoch for s in shown.spans] == [6, 7, 8, 9, 10]
     assert scene.board.untold([newest]) is None
-    assert states(told) == {"t0": "in epoch", "t1": "starting"}
+    assert states(shown) == {"t0": "in epoch", "t1": "starting"}
 
 
 def test_step_rates_are_remembered() -> None:
@@ -169,28 +169,28 @@ def test_step_rates_are_remembered() -> None:
         scene.at += 10.0
         for name, rate in (("t0", 2.0 + i), ("t1", 1.0)):
             stats = Stats(replica_id=name, incarnation="i", time=4000.0 + scene.at, epoch=7, steps_per_s=rate)
-            told = scene.put(f"stats/{name}", stats)
-    assert [rate for _, rate in told.rates] == [2.0, 3.0, 4.0]
-    assert told.rows[0].rates == (2.0, 3.0, 4.0)
+            shown = scene.put(f"stats/{name}", stats)
+    assert [rate for _, rate in shown.rates] == [2.0, 3.0, 4.0]
+    assert shown.rows[0].rates == (2.0, 3.0, 4.0)
     scene.put("members/t0", None)
     assert scene.look().rows[0].rates == ()
 
 
 def test_a_job_of_any_size_fits() -> None:
-    """The page must not choke on the thousands, and whoever is in trouble must not be among the hidden."""
+    """The page must handle thousands of members, and members with problems must not be hidden."""
     names = [f"t{i:04d}" for i in range(3000)]
     values = running(*names)
     del values[f"members/{names[-1]}"]
     for name in names:
         values[f"departed/x{name}"] = Departed(replica_id=f"x{name}", incarnation="i", how="y" * 5000)
-    told = Scene().list(values)
-    assert (len(told.rows), told.num_hidden) == (module.NUM_MEMBERS, 3000 - module.NUM_MEMBERS)
-    assert told.rows[0].state == "suspect"
-    assert told.departed[-1] == f"and {3000 - module.NUM_LISTED} more"
-    assert len(msgspec.json.encode(told)) < 500_000
+    shown = Scene().list(values)
+    assert (len(shown.rows), shown.num_hidden) == (module.NUM_MEMBERS, 3000 - module.NUM_MEMBERS)
+    assert shown.rows[0].state == "suspect"
+    assert shown.departed[-1] == f"and {3000 - module.NUM_LISTED} more"
+    assert len(msgspec.json.encode(shown)) < 500_000
 
 
-def test_texts_are_short_and_cannot_steer_a_terminal() -> None:
+def test_strings_are_truncated_and_control_characters_are_escaped() -> None:
     assert clip("a\x1b[2Jb\nc") == "a\\x1b[2Jb\\x0ac"
     assert len(clip("x" * 10_000)) < 500
     assert clip("häufig 训练") == "häufig 训练"
@@ -239,8 +239,8 @@ SECTIONS = (
     )
 )
 @pytest.mark.slow
-def test_no_value_ends_the_dashboard(changes: list[tuple[str, bytes]]) -> None:
-    """Somebody will look at it when the keys are broken."""
+def test_no_value_crashes_the_dashboard(changes: list[tuple[str, bytes]]) -> None:
+    """The dashboard is needed most when keys are corrupt."""
     scene = Scene()
     scene.list(running("t0", "t1"))
     for section, value in changes:

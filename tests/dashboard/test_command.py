@@ -1,4 +1,4 @@
-"""The command `ftkit dashboard`, as a process."""
+"""Tests of `ftkit dashboard` as a subprocess."""
 
 from __future__ import annotations
 
@@ -33,14 +33,16 @@ def begin(tmp_path: Path, *words: str, **more: object) -> subprocess.Popen[str]:
 
 
 @pytest.mark.usefixtures("training")
-def test_it_tells_its_address_and_ends_when_asked_to(tmp_path: Path, etcd_url: str, job: str) -> None:
+def test_the_dashboard_prints_its_address_and_exits_on_sigterm(
+    tmp_path: Path, etcd_url: str, job: str
+) -> None:
     with begin(tmp_path, "--json", "--listen", "127.0.0.1:0", "--etcd", etcd_url, "--job", job) as run:
         try:
-            told = json.loads(run.stdout.readline())  # type: ignore[union-attr]
-            assert told == {"url": f"http://127.0.0.1:{told['port']}/", "host": "127.0.0.1", **told}
-            with urllib.request.urlopen(f"{told['url']}state.json", timeout=20) as answer:
+            output = json.loads(run.stdout.readline())  # type: ignore[union-attr]
+            assert output == {"url": f"http://127.0.0.1:{output['port']}/", "host": "127.0.0.1", **output}
+            with urllib.request.urlopen(f"{output['url']}state.json", timeout=20) as answer:
                 assert json.load(answer)["board"]["job"] == job
-            with socket.create_connection(("127.0.0.1", told["port"])):
+            with socket.create_connection(("127.0.0.1", output["port"])):
                 run.send_signal(signal.SIGTERM)
                 assert run.wait(20) == 0, "a viewer does not keep it alive"
             assert run.stderr.read() == ""  # type: ignore[union-attr]
@@ -50,16 +52,16 @@ def test_it_tells_its_address_and_ends_when_asked_to(tmp_path: Path, etcd_url: s
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_it_ends_at_once_when_etcd_is_away(tmp_path: Path, own_etcd: EtcdServer) -> None:
+def test_the_dashboard_exits_promptly_during_an_etcd_outage(tmp_path: Path, own_etcd: EtcdServer) -> None:
     with begin(tmp_path, "--json", "--listen", "127.0.0.1:0", "--etcd", own_etcd.url) as run:
         try:
-            told = json.loads(run.stdout.readline())  # type: ignore[union-attr]
+            output = json.loads(run.stdout.readline())  # type: ignore[union-attr]
             deadline = time.monotonic() + 30
-            while not was_read(told["url"]):
+            while not was_read(output["url"]):
                 assert time.monotonic() < deadline, "the job is not read"
                 time.sleep(0.05)
             own_etcd.stop()
-            while not etcd_error(told["url"]):
+            while not etcd_error(output["url"]):
                 assert time.monotonic() < deadline, "the outage is not shown"
                 time.sleep(0.05)
             began = time.monotonic()
@@ -91,7 +93,7 @@ def test_the_terminal_shows_the_job(tmp_path: Path, etcd_url: str, job: str) -> 
     with begin(tmp_path, *words, stdout=theirs, stdin=theirs, env={"COLUMNS": "110", "LINES": "30"}) as run:
         try:
             seen, deadline = "", time.monotonic() + 30
-            while not ("training" in seen and "reason 3" in seen and "in epoch" in seen):
+            while not ("training" in seen and "reason 3" in seen and "in quorum" in seen):
                 assert time.monotonic() < deadline, seen
                 if select.select([ours], [], [], 0.2)[0]:
                     seen += os.read(ours, 65536).decode(errors="replace")
@@ -112,8 +114,8 @@ def test_the_terminal_shows_the_job(tmp_path: Path, etcd_url: str, job: str) -> 
         (("--etcd", "embedded"), "give its URL"),
     ],
 )
-def test_what_cannot_be_is_said_in_one_line(tmp_path: Path, words: tuple[str, ...], error: str) -> None:
+def test_invalid_options_give_a_one_line_error(tmp_path: Path, words: tuple[str, ...], error: str) -> None:
     with begin(tmp_path, *words) as run:
-        _, told = run.communicate(timeout=60)
-    assert (run.returncode, told.count("\n")) == (2, 1)
-    assert error in told
+        _, output = run.communicate(timeout=60)
+    assert (run.returncode, output.count("\n")) == (2, 1)
+    assert error in output

@@ -1,4 +1,4 @@
-"""Following a job in a real etcd, for any number of viewers."""
+"""Tests of following a job in a real etcd for any number of viewers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def now(feed: Feed) -> Snapshot:
 
 
 @pytest.mark.usefixtures("training")
-def test_it_shows_the_job_and_each_change(etcd: Etcd, job: str, put: Put) -> None:
+def test_the_feed_shows_the_job_and_each_change(etcd: Etcd, job: str, put: Put) -> None:
     with Feed(etcd, job, Policy()) as feed:
         first = now(feed)
         assert (first.state, first.epoch) == ("training", 3)
@@ -35,8 +35,8 @@ def test_it_shows_the_job_and_each_change(etcd: Etcd, job: str, put: Put) -> Non
 
 
 @pytest.mark.usefixtures("training")
-def test_viewers_cost_etcd_nothing(etcd: Etcd, job: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After the job has been read once, looking at it makes no request."""
+def test_viewers_cause_no_etcd_requests(etcd: Etcd, job: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the first read of the job, snapshots cause no etcd requests."""
     requests: list[object] = []
     real = etcd.channel.call
 
@@ -47,7 +47,7 @@ def test_viewers_cost_etcd_nothing(etcd: Etcd, job: str, monkeypatch: pytest.Mon
     monkeypatch.setattr(etcd.channel, "call", counting)
     with Feed(etcd, job, Policy()) as feed:
         assert now(feed)
-        assert len(requests) == 2, "what is so, and the past quorums"
+        assert len(requests) == 2, "one request for the current keys and one for the history"
         for _ in range(200):
             assert now(feed)
         time.sleep(REST_S)
@@ -56,26 +56,26 @@ def test_viewers_cost_etcd_nothing(etcd: Etcd, job: str, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_an_etcd_that_goes_away_is_told_and_forgotten_when_it_returns(own_etcd: EtcdServer) -> None:
+def test_an_etcd_outage_is_shown_until_etcd_recovers(own_etcd: EtcdServer) -> None:
     with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd, Feed(etcd, "j", Policy()) as feed:
         assert now(feed)
         own_etcd.stop()
-        eventually(lambda: now(feed).etcd_error, "the outage is told")
+        eventually(lambda: now(feed).etcd_error, "the outage is reported")
         own_etcd.start()
-        eventually(lambda: not now(feed).etcd_error, "its end is told")
+        eventually(lambda: not now(feed).etcd_error, "its end is reported")
         etcd.put("/ftkit/j/abort", b'{"epoch": 4, "why": "x"}')
         eventually(lambda: any(m.event == "abort" for m in now(feed).moments), "changes are shown again")
 
 
 @pytest.mark.usefixtures("training")
-def test_a_wiped_etcd_is_shown_as_it_is(etcd: Etcd, job: str) -> None:
+def test_a_wiped_etcd_is_shown_as_an_empty_job(etcd: Etcd, job: str) -> None:
     with Feed(etcd, job, Policy()) as feed:
         assert now(feed)
         etcd.delete_prefix(f"/ftkit/{job}/")
         eventually(lambda: now(feed).state == "empty", "the job is gone")
 
 
-def test_its_own_failure_reaches_the_command(etcd: Etcd, job: str, put: Put) -> None:
+def test_an_internal_error_is_raised_to_the_caller(etcd: Etcd, job: str, put: Put) -> None:
     with Feed(etcd, job, Policy()) as feed:
         assert now(feed)
         feed._board = None  # type: ignore[assignment]

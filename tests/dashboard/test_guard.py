@@ -1,4 +1,4 @@
-"""Whom the dashboard answers."""
+"""Tests of which requests the dashboard accepts."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from ftkit.errors import ConfigError
         ("::1", ("::1", DEFAULT_PORT)),
     ],
 )
-def test_an_address_to_listen_on(text: str, meant: tuple[str, int]) -> None:
+def test_listen_addresses_are_parsed(text: str, meant: tuple[str, int]) -> None:
     assert parse_listen(text) == meant
 
 
 @pytest.mark.parametrize(
     "text", [":8000", "host:port", "host:", "127.0.0.1:65536", "127.0.0.1:-1", "[::1]:x"]
 )
-def test_what_is_no_address_is_refused_with_an_example(text: str) -> None:
+def test_an_invalid_listen_address_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--listen"):
         parse_listen(text)
 
 
-def test_all_addresses_must_be_asked_for_by_name() -> None:
+def test_listening_on_all_addresses_must_be_explicit() -> None:
     with pytest.raises(ConfigError, match=r"0\.0\.0\.0:8000"):
         parse_listen(":8000")
 
@@ -52,12 +52,12 @@ def test_all_addresses_must_be_asked_for_by_name() -> None:
         ("[::1]80", None),
     ],
 )
-def test_the_host_of_a_header(header: str, host: str | None) -> None:
+def test_the_host_is_extracted_from_the_host_header(header: str, host: str | None) -> None:
     assert host_of(header) == host
 
 
 def test_a_foreign_name_is_refused() -> None:
-    """It is how a web site reads a local server: DNS rebinding."""
+    """This prevents DNS rebinding, by which a web site reads from a local server."""
     guard = Guard(["Node-1.example.org"])
     ask = lambda *hosts: guard.refusal(list(hosts), "", is_page=True)  # noqa: E731
     assert all(ask(h) is None for h in ("localhost:1", "127.0.0.1:9", "[::1]:1", "node-1.EXAMPLE.org"))
@@ -76,7 +76,7 @@ def test_another_site_may_link_to_the_page_but_not_read_the_data() -> None:
     assert guard.refusal(["localhost"], "none", is_page=False) is None
 
 
-def test_what_only_this_machine_reaches() -> None:
+def test_loopback_hosts_are_recognized() -> None:
     assert [is_loopback(h) for h in ("localhost", "127.0.0.9", "::1", "0.0.0.0", "node-1")] == [
         True,
         True,

@@ -1,4 +1,4 @@
-"""The dashboard over real HTTP: what it sends, and to whom."""
+"""Tests of the dashboard's HTTP responses and access control."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ def raw(server: Server, request: bytes) -> socket.socket:
     return connection
 
 
-def test_the_page_is_whole_and_loads_nothing_from_elsewhere(server: Server) -> None:
+def test_the_page_is_self_contained(server: Server) -> None:
     status, headers, body = ask(server, "/")
     assert (status, headers["Content-Type"]) == (200, "text/html; charset=utf-8")
     parts = re.findall(r"""(?:src|href)="(?!data:,)([^"]*)""", body.decode())
     assert parts == ["page.css", "page.js"]
     for part in parts:
-        status, headers, told = ask(server, f"/{part}")
+        status, headers, content = ask(server, f"/{part}")
         assert (status, headers["Content-Type"].partition("/")[0]) == (200, "text")
-        body += told
+        body += content
     links = set(re.findall(r"https?://[^\"'`\s]+", body.decode()))
     assert links == {"http://www.w3.org/2000/svg"}, "the name of the SVG elements, not an address"
 
 
 def test_only_the_pages_own_script_may_run(server: Server) -> None:
-    """A name that turned into markup would still do nothing."""
+    """Even if a name were interpreted as markup, no script in it could run."""
     _, headers, _ = ask(server, "/")
     policy = headers["Content-Security-Policy"]
     assert "default-src 'none'; script-src 'self';" in policy
@@ -95,7 +95,7 @@ def test_a_foreign_name_or_site_gets_nothing(server: Server) -> None:
     assert "Access-Control-Allow-Origin" not in ask(server, "/state.json", Origin="http://localhost:1")[1]
 
 
-def test_it_only_shows(server: Server) -> None:
+def test_the_server_is_read_only(server: Server) -> None:
     for method in ("POST", "PUT", "DELETE", "OPTIONS"):
         assert ask(server, "/", method)[0] == 501
     assert ask(server, "/../../etc/passwd")[0] == 404
@@ -112,7 +112,9 @@ def test_it_only_shows(server: Server) -> None:
         (b"GET / HTTP/9.9\r\n\r\n", b"505"),
     ],
 )
-def test_nonsense_is_an_error_and_no_harm(server: Server, request_: bytes, status: bytes) -> None:
+def test_a_malformed_request_gets_an_error_and_the_server_keeps_running(
+    server: Server, request_: bytes, status: bytes
+) -> None:
     with raw(server, request_) as connection:
         answer = connection.makefile("rb").read()
     body = answer.split(b"\r\n\r\n")[-1]  # without a valid HTTP version, the answer has no headers
@@ -121,12 +123,12 @@ def test_nonsense_is_an_error_and_no_harm(server: Server, request_: bytes, statu
     assert ask(server, "/state.json")[0] == 200
 
 
-def test_who_says_nothing_is_cut_off(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_client_is_disconnected(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_Handler, "timeout", 0.2)
     with raw(server, b"GET / HTTP/1.1\r\nHost: localhost\r\nX: ") as connection:
         assert connection.recv(100) == b""
 
 
-def test_a_port_that_is_taken_is_an_error_that_helps(server: Server) -> None:
+def test_a_port_in_use_gives_an_error_that_names_the_flag(server: Server) -> None:
     with pytest.raises(ConfigError, match="--listen"):
         Server("127.0.0.1", server.server_port, server.feed)

@@ -1,4 +1,4 @@
-"""The live view in a terminal."""
+"""Tests of the live terminal view."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def drawn(scene: Scene, height: int = 40, width: int = 120) -> list[str]:
     return out.getvalue().splitlines()
 
 
-def test_it_shows_members_reason_and_events() -> None:
+def test_the_view_shows_members_reason_and_events() -> None:
     scene = Scene()
     scene.list({**running("t0", "t1"), "members/[bold]t9": record("[bold]t9")}, history=(past(6, "t0"),))
     stats = Stats(replica_id="t0", incarnation="i", time=5000.0, epoch=7, step=60, steps_per_s=2.5)
@@ -43,8 +43,8 @@ def test_it_shows_members_reason_and_events() -> None:
 
 
 @pytest.mark.parametrize("height", [12, 24, 50])
-def test_it_fits_into_the_terminal(height: int) -> None:
-    """What does not fit would push the top, with the state, out of sight."""
+def test_the_view_fits_into_the_terminal(height: int) -> None:
+    """Extra lines would scroll the headline with the job's state off the screen."""
     scene = Scene()
     names = [f"t{i:02d}" for i in range(60)]
     scene.list(running(*names), history=tuple(past(i, *names) for i in range(1, 7)))
@@ -53,13 +53,13 @@ def test_it_fits_into_the_terminal(height: int) -> None:
     assert any("more" in line for line in lines)
 
 
-def test_a_quorum_of_a_strange_time_is_shown() -> None:
+def test_a_quorum_with_an_out_of_range_timestamp_is_rendered() -> None:
     board = Board("j", Policy())
     board.listed([Key("/ftkit/j/epoch", b'{"id": 1, "seats": [], "time": 1e300}')], (), 1.0)
     Console(file=io.StringIO(), width=80).print(screen(board.snapshot(1.0, 1.0), 1.0, 30))
 
 
-def test_small_bars() -> None:
+def test_sparklines_scale_to_the_largest_value() -> None:
     assert sparkline([0.0, 1.0, 2.0]) == "▁▅█"
     assert sparkline([0.0]) == "▁"
     assert sparkline([]) == ""

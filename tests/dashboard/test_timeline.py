@@ -1,4 +1,4 @@
-"""What `ftkit watch` makes of the changes of a job's keys."""
+"""Tests of the events that `ftkit watch` derives from changes to a job's keys."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def record(name: str, incarnation: str = "i") -> bytes:
     return msgspec.json.encode(Record(replica_id=name, incarnation=incarnation, host="h", pid=7))
 
 
-def test_it_begins_with_the_last_quorums_and_who_is_there() -> None:
+def test_the_timeline_starts_with_recent_quorums_and_live_groups() -> None:
     keys = {f"{P}timeline/{n:010d}": quorum(n) for n in range(1, 8)}
     keys |= {f"{P}epoch": quorum(7), f"{P}members/t0": record("t0"), f"{P}stats/t0": b"{}"}
     moments = Timeline("j").listed(keys, num_history=3)
@@ -42,11 +42,11 @@ def test_an_etcd_that_was_wiped_may_count_from_one_again() -> None:
     assert [m.epoch for m in timeline.listed({f"{P}epoch": quorum(1)})] == [1]
 
 
-def test_each_change_is_told_in_words() -> None:
+def test_each_change_has_a_readable_description() -> None:
     timeline = Timeline("j", tickets=True)
     timeline.listed({})
     gone = Departed(replica_id="t0", incarnation="i", how="SIGKILL", host="h", version=Version(3, 4))
-    told = [
+    changes = [
         timeline.changed(f"{P}members/t0", record("t0")),
         timeline.changed(
             f"{P}tickets/t0", msgspec.json.encode(Ticket(replica_id="t0", incarnation="i", epoch=4))
@@ -60,18 +60,18 @@ def test_each_change_is_told_in_words() -> None:
         timeline.changed(f"{P}members/t0", None),
         timeline.changed(f"{P}departed/t0", None),
     ]
-    assert [m.text for moments in told for m in moments] == [
+    assert [m.text for moments in changes for m in moments] == [
         "t0 is live on h:7",
         "t0 asks for quorum 4, version 0-0",
-        "drain of t0 asked for by me",
+        "drain of t0 requested by me",
         "drain of t0 acknowledged",
         "quorum 3 aborted by t1: timeout",
-        "t0 ended on h: SIGKILL, version 3-4",
+        "t0 exited on h: SIGKILL, version 3-4",
         "t0 is no longer live",
     ]
 
 
-def test_keys_put_back_after_a_lost_lease_are_no_news_but_a_new_incarnation_is() -> None:
+def test_a_rewritten_member_key_is_an_event_only_for_a_new_incarnation() -> None:
     timeline = Timeline("j")
     timeline.listed({f"{P}members/t0": record("t0")})
     assert timeline.changed(f"{P}members/t0", record("t0")) == []
@@ -79,14 +79,14 @@ def test_keys_put_back_after_a_lost_lease_are_no_news_but_a_new_incarnation_is()
     assert again.text == "t0 is live again on h:7"
 
 
-def test_what_happened_during_a_gap_is_caught_up() -> None:
+def test_changes_during_a_watch_gap_are_reported() -> None:
     timeline = Timeline("j")
     timeline.listed({f"{P}members/t0": record("t0"), f"{P}members/t1": record("t1")})
     moments = timeline.listed({f"{P}members/t1": record("t1"), f"{P}members/t2": record("t2")})
     assert [(m.event, m.replica_id) for m in moments] == [("vanished", "t0"), ("joined", "t2")]
 
 
-def test_values_that_cannot_be_read_do_not_end_it() -> None:
+def test_unreadable_values_do_not_stop_the_timeline() -> None:
     timeline = Timeline("j", tickets=True)
     timeline.listed({})
     others = ("epoch", "departed/t0", "abort", "control/drain/t0", "tickets/t0", "what/else")

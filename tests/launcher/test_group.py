@@ -1,4 +1,4 @@
-"""The life of one replica group, without any process."""
+"""Tests of the lifecycle state machine of one replica group, without real processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ftkit.launcher.spec import LaunchSpec
 
 
 def machine(num_ranks: int = 1, least_ranks: int | None = None, **policy: float) -> GroupMachine:
-    """Return a group whose delays are not spread."""
+    """Return a group whose restart delays have no jitter."""
     spec = LaunchSpec(
         argv=("true",),
         num_groups=1,
@@ -28,12 +28,12 @@ def acts(effects: list[Effect]) -> list[Effect]:
     return [e for e in effects if isinstance(e, Act)]
 
 
-def test_it_starts_at_once() -> None:
+def test_a_group_starts_immediately() -> None:
     assert machine().tick(0.0) == [Act.SPAWN]
 
 
 def test_the_failure_of_a_rank_ends_the_others_and_restarts_the_group() -> None:
-    """The ranks hold parts of one model: without one of them the others can do nothing."""
+    """Each rank holds a shard of the model, so the other ranks cannot continue without it."""
     group = machine(3)
     group.tick(0.0)
     assert acts(group.rank_exited(1, 5, 1.0)) == [Act.TERMINATE]
@@ -46,8 +46,8 @@ def test_the_failure_of_a_rank_ends_the_others_and_restarts_the_group() -> None:
     assert acts(group.tick(7.2)) == [Act.SPAWN]
 
 
-def test_a_rank_that_fails_again_is_left_out() -> None:
-    """Its GPU may be broken; the others can hold the model, too."""
+def test_a_rank_that_fails_repeatedly_is_dropped() -> None:
+    """The rank's GPU may be broken, and the remaining ranks can hold the whole model."""
     group, now = machine(3, least_ranks=2), 0.0
     left = []
     for _ in range(4):
@@ -61,7 +61,7 @@ def test_a_rank_that_fails_again_is_left_out() -> None:
 
 
 def test_the_group_ends_with_the_code_of_the_rank_that_failed_first() -> None:
-    """The other ranks die of our SIGTERM: their 143 would hide the cause."""
+    """The other ranks die from the launcher's SIGTERM, and their code 143 would hide the cause."""
     group = machine(2, max_restarts=0)
     group.tick(0.0)
     group.rank_exited(1, 7, 1.0)
@@ -95,7 +95,7 @@ def test_a_second_stop_kills_at_once() -> None:
     assert acts(group.stop(5.1, at_once=True)) == [Act.KILL]
 
 
-def test_stop_calls_off_a_restart() -> None:
+def test_stop_cancels_a_pending_restart() -> None:
     group = machine()
     group.tick(0.0)
     group.rank_exited(0, 4, 1.0)
@@ -113,7 +113,7 @@ def test_a_message_says_what_happened_and_what_follows() -> None:
 
 
 def ended(code: int, *, ran_s: float = 1.0, failures: int = 0, **policy: float) -> GroupMachine:
-    """Return a group that has ended with a code after so many failures in a row."""
+    """Return a group that exited with `code` after `failures` consecutive failures."""
     group, now = machine(**{"max_restarts": 3, **policy}), 0.0
     for ends_with, lasts_s in [*[(1, 1.0)] * failures, (code, ran_s)]:
         group.tick(now)
@@ -130,11 +130,11 @@ def test_a_failure_is_restarted_after_the_first_delay(code: int) -> None:
 
 
 def test_a_configuration_error_is_final() -> None:
-    """A wrong flag is wrong the next time too: restarting would bury its message under ten copies."""
+    """An invalid flag stays invalid, and restarts would bury its message under ten copies."""
     assert ended(2).exit_code == 2
 
 
-def test_a_healthy_run_starts_the_count_anew() -> None:
+def test_a_healthy_run_resets_the_restart_count() -> None:
     assert ended(1, failures=3).exit_code == 1
     assert ended(1, failures=3, ran_s=60.0).due == 361.0
 
@@ -150,7 +150,7 @@ def test_giving_up_names_the_flag_and_keeps_the_code() -> None:
     assert group.exit_code == 137
 
 
-def test_a_script_that_never_joins_is_given_up_sooner_unless_something_else_has_ended_it() -> None:
+def test_a_script_that_never_joins_gets_fewer_restarts_unless_a_signal_killed_it() -> None:
     group, now = machine(), 0.0
     group.joined = False
     for code in (1, -9, 1):
@@ -161,14 +161,14 @@ def test_a_script_that_never_joins_is_given_up_sooner_unless_something_else_has_
     assert "failed 3 times before it joined the job" in str(said)
 
 
-def test_zero_means_never_and_minus_one_for_ever() -> None:
+def test_max_restarts_of_zero_means_never_and_minus_one_means_unlimited() -> None:
     assert ended(1, max_restarts=0).exit_code == 1
     assert ended(1, max_restarts=-1, failures=2000).phase is Phase.WAITING
 
 
 @pytest.mark.parametrize(("code", "shown"), [(0, 0), (-9, 137), (1, 1), (-15, 0), (143, 0)])
 def test_nothing_is_restarted_while_stopping(code: int, shown: int) -> None:
-    """A group that still imports has no handler for SIGTERM yet, and nothing to lose."""
+    """A group that is still importing has no SIGTERM handler yet, and has nothing to lose."""
     group = machine()
     group.tick(0.0)
     group.stop(1.0)
@@ -183,7 +183,7 @@ def test_delays_double_up_to_the_limit() -> None:
 
 @given(st.integers(1, 10**6), st.floats(0, 1, exclude_max=True))
 @pytest.mark.slow
-def test_the_delay_is_spread_around_a_bounded_value(restarts: int, uniform: float) -> None:
+def test_the_delay_with_jitter_is_bounded(restarts: int, uniform: float) -> None:
     spec = LaunchSpec(argv=("true",), num_groups=1, max_restart_delay_s=8.0)
     assert 0.75 <= restart_delay(spec, restarts, uniform) <= 8.0 * 1.25
 
@@ -196,7 +196,7 @@ def test_the_delay_is_spread_around_a_bounded_value(restarts: int, uniform: floa
 def test_whatever_happens_ranks_are_never_started_twice_and_the_end_is_final(
     script: list[tuple[str, int, int]],
 ) -> None:
-    """Two incarnations at once would fight over one replica id."""
+    """Two concurrent runs of a group would compete for one replica id."""
     group, alive, now, over = machine(3), set[int](), 0.0, False
     for what, rank, code in script:
         now += 0.7

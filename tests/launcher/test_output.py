@@ -1,4 +1,4 @@
-"""Many outputs on one terminal."""
+"""Tests of merging the output of many ranks into one terminal."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_lines_are_prefixed_and_kept_whole() -> None:
 
 
 def test_a_progress_bar_becomes_lines() -> None:
-    """tqdm ends each update with a carriage return: raw, it would overwrite the other groups' lines."""
+    """tqdm ends each update with a carriage return, which would overwrite the other groups' lines."""
     assert written(b"1%\r2%\r3%\r\ndone\n") == ["[t0] 1%", "[t0] 2%", "[t0] 3%", "[t0] done"]
 
 
@@ -32,11 +32,11 @@ def test_output_without_line_ends_does_not_pile_up() -> None:
     assert len(written(b"x" * 200_000)) == 4
 
 
-def test_bytes_that_are_no_text_do_no_harm() -> None:
+def test_invalid_utf8_is_replaced() -> None:
     assert written(b"\xff\xfe\n") == ["[t0] ��"]
 
 
-def test_a_character_that_the_terminal_lacks_silences_nobody() -> None:
+def test_an_unencodable_character_does_not_stop_the_output() -> None:
     raw = io.BytesIO()
     console = Console(io.TextIOWrapper(raw, encoding="latin-1"), colour=False, width=2)
     console.line("t0", "✓ größer")
@@ -44,7 +44,7 @@ def test_a_character_that_the_terminal_lacks_silences_nobody() -> None:
     assert raw.getvalue().decode("latin-1").splitlines() == ["[t0] ? größer", "[t0] on"]
 
 
-def test_a_console_that_nobody_reads_goes_silent() -> None:
+def test_writing_to_a_closed_console_does_not_raise() -> None:
     out = io.StringIO()
     out.close()
     console = Console(out, colour=False, width=2)
@@ -52,8 +52,8 @@ def test_a_console_that_nobody_reads_goes_silent() -> None:
     console.line("t0", "y")
 
 
-def test_a_console_that_takes_nothing_for_a_while_goes_on() -> None:
-    """Its disk was full, say. A full pipe that does not block fails in the same way."""
+def test_the_console_recovers_after_a_write_error() -> None:
+    """A full non-blocking pipe stands in for a temporarily full disk, which fails in the same way."""
     read_end, write_end = os.pipe()
     os.set_blocking(read_end, False)
     os.set_blocking(write_end, False)
@@ -77,8 +77,8 @@ def test_the_log_file_holds_the_raw_output_of_all_incarnations(tmp_path: Path) -
     assert sum(line.startswith("--- t0 started") for line in lines) == 2
 
 
-def test_a_log_file_that_cannot_be_written_goes_on_when_it_can(tmp_path: Path) -> None:
-    """It is said once, and not for each line."""
+def test_the_log_file_recovers_after_a_write_error(tmp_path: Path) -> None:
+    """The error is reported once, not for each line."""
     log, out = tmp_path / "folder" / "t0.log", io.StringIO()
     read_end, write_end = os.pipe()
     with open(read_end) as output:
@@ -91,7 +91,7 @@ def test_a_log_file_that_cannot_be_written_goes_on_when_it_can(tmp_path: Path) -
             log.parent.mkdir()
             rank.write("three\n")
         thread.join()
-    told, *lines = out.getvalue().splitlines()
-    assert f"log file {log} lacks lines" in told
+    warning, *lines = out.getvalue().splitlines()
+    assert f"log file {log} is missing lines" in warning
     assert lines == ["[t0] one", "[t0] two", "[t0] three"]
     assert log.read_text() == "three\n"

@@ -1,4 +1,4 @@
-"""What is launched: command lines and environments."""
+"""Tests of the command lines and environments of launched ranks."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ def test_anything_else_is_a_command() -> None:
 
 
 @pytest.mark.parametrize("words", [["no_such_file.py"], ["no-such-command"], ["-m"], []])
-def test_what_cannot_run_is_refused_before_anything_starts(words: list[str]) -> None:
+def test_an_invalid_program_is_refused_before_anything_starts(words: list[str]) -> None:
     with pytest.raises(ConfigError):
         command_line(words)
 
 
-def test_a_group_cannot_go_on_with_more_ranks_than_it_has() -> None:
+def test_the_minimum_number_of_ranks_cannot_exceed_the_group_size() -> None:
     with pytest.raises(ConfigError):
         LaunchSpec(argv=("true",), num_groups=1, nproc=2, min_nproc=3)
 
 
-def test_one_rank_sees_no_foreign_torchrun() -> None:
-    """Launched inside a Slurm step or torchrun, it would otherwise wait for ranks that never come."""
+def test_variables_of_an_enclosing_torchrun_are_removed() -> None:
+    """Inside a Slurm step or torchrun, the process would otherwise wait for ranks that do not exist."""
     base = {"RANK": "3", "WORLD_SIZE": "8", "MASTER_ADDR": "far", "FTKIT_GROUP_RANK": "3", "HOME": "/h"}
     env = environment(LaunchSpec(argv=("true",), num_groups=1), base)
     assert "RANK" not in env
@@ -57,26 +57,26 @@ def test_several_ranks_get_torchruns_variables() -> None:
     assert (env["MASTER_ADDR"], env["MASTER_PORT"]) == ("127.0.0.1", "4711")
 
 
-def test_the_only_rank_of_a_sharded_model_gets_them_too() -> None:
-    """A group that comes back with one rank runs the script of several, which makes a process group."""
+def test_an_explicit_single_rank_gets_torchruns_variables() -> None:
+    """A group that restarts with one rank runs the same script, which creates a process group."""
     env = environment(LaunchSpec(argv=("true",), num_groups=1, nproc=1), {})
     assert (env["RANK"], env["WORLD_SIZE"], env["MASTER_PORT"]) == ("0", "1", "4711")
 
 
-def test_a_group_without_one_of_its_ranks_leaves_that_ones_gpu_alone() -> None:
+def test_the_gpu_of_a_dropped_rank_is_not_used() -> None:
     spec = LaunchSpec(argv=("true",), num_groups=2, nproc=4, min_nproc=2, devices_per_group=4)
     env = rank_environment(spec, {}, index=1, rank=2, port=1, places=[0, 2, 3])
     assert (env["RANK"], env["LOCAL_RANK"], env["WORLD_SIZE"]) == ("2", "2", "3")
     assert env["CUDA_VISIBLE_DEVICES"] == "4,6,7"
 
 
-def test_threads_are_limited_only_where_the_user_said_nothing() -> None:
+def test_omp_num_threads_defaults_to_one() -> None:
     spec = LaunchSpec(argv=("true",), num_groups=1)
     assert environment(spec, {})["OMP_NUM_THREADS"] == "1"
     assert environment(spec, {"OMP_NUM_THREADS": "8"})["OMP_NUM_THREADS"] == "8"
 
 
-def test_groups_share_the_gpus_out() -> None:
+def test_gpus_are_divided_among_groups() -> None:
     spec = LaunchSpec(argv=("true",), num_groups=2, devices_per_group=2)
     assert environment(spec, {}, index=1)["CUDA_VISIBLE_DEVICES"] == "2,3"
     assert environment(spec, {"CUDA_VISIBLE_DEVICES": "7,5,3,1"}, index=1)["CUDA_VISIBLE_DEVICES"] == "3,1"
@@ -90,7 +90,7 @@ def test_groups_of_a_second_machine_get_their_own_names() -> None:
 
 
 def test_each_group_knows_its_number() -> None:
-    """Files and seeds are chosen by it, so that it must not depend on who else is there."""
+    """Scripts choose files and seeds by the index, so it must not depend on which other groups run."""
     spec = LaunchSpec(argv=("true",), num_groups=2, nproc=2, first_index=4)
     numbers = [[environment(spec, {}, i, r)["FTKIT_REPLICA_INDEX"] for r in (0, 1)] for i in (0, 1)]
     assert numbers == [["4", "4"], ["5", "5"]]

@@ -1,4 +1,4 @@
-"""What launch tells of its groups, and when."""
+"""Tests of which status lines the launcher prints about its groups, and when."""
 
 from __future__ import annotations
 
@@ -9,31 +9,31 @@ LATER = PATIENCE_S + SETTLED_S
 
 
 def begun(*names: str) -> Standing:
-    """Return groups that train together since second 10."""
+    """Return the status of groups that have been training together since second 10."""
     standing = Standing("llm", names, 0.0)
     for name in names:
         standing.started(name, 0.0)
     for name in names:
         standing.hear(Formed(name, 1, len(names), names), 9.0)
     for name in names:
-        assert not standing.hear(Trains(name, 1), 10.0), "that a quorum has formed was told"
+        assert not standing.hear(Trains(name, 1), 10.0), "the new quorum was already reported"
     return standing
 
 
-def test_the_first_quorum_is_told_once() -> None:
+def test_the_first_quorum_is_reported_once() -> None:
     standing = Standing("llm", ["a", "b"], 0.0)
-    told = standing.hear(Formed("a", 7, 10, ("a", "b")), 1.0)
-    assert told == ["quorum 7 has formed, training begins: a, b and 8 more"]
+    lines = standing.hear(Formed("a", 7, 10, ("a", "b")), 1.0)
+    assert lines == ["quorum 7 has formed, training begins: a, b and 8 more"]
     assert not standing.hear(Formed("b", 7, 10, ("a", "b")), 1.0)
     assert not standing.hear(Formed("b", 8, 10, ("a", "b")), 2.0)
 
 
-def test_a_group_that_is_back_is_told_with_the_time_since_its_death() -> None:
-    """Who has been called at night wants to know that it is over, and what it has cost."""
+def test_a_rejoined_group_is_reported_with_its_downtime() -> None:
+    """An on-call operator wants to know that the incident is over and how long it lasted."""
     standing = begun("a", "b")
     standing.ended("a", 100.0)
     standing.started("a", 101.0)
-    assert not standing.tick(120.0), "that it takes a while to import is known by now"
+    assert not standing.tick(120.0), "a slow startup is not reported again"
     standing.ended("a", 121.0)
     standing.started("a", 122.0)
     assert not standing.hear(Formed("a", 3, 2, ("a", "b")), 128.0)
@@ -41,28 +41,30 @@ def test_a_group_that_is_back_is_told_with_the_time_since_its_death() -> None:
     assert not standing.hear(Trains("b", 789), 129.0), "b has never been away"
 
 
-def test_local_training_is_told_in_rounds() -> None:
-    """Its steps are the script's own."""
+def test_local_training_is_reported_in_rounds() -> None:
+    """In local training, "step" would be confused with the script's own optimizer steps."""
     standing = begun("a")
     standing.ended("a", 100.0)
     assert standing.hear(Trains("a", 12, "round"), 103.0) == ["a: training again at round 12, after 3.0 s"]
-    assert standing.at_end() == "at round 12 or later", "it only tells with which one it begins"
+    assert standing.at_end() == "at round 12 or later", "a group reports only its first round"
     standing.hear(Ends("a", 15), 109.0)
     assert standing.at_end() == "at round 15"
 
 
-def test_who_has_left_and_does_not_end_is_told_once() -> None:
-    """Nobody starts it again before, and launch waits for it."""
+def test_a_group_that_left_but_does_not_exit_is_reported_once() -> None:
+    """The group cannot be restarted until it exits, and the launcher waits for it."""
     standing = begun("a", "b")
     standing.hear(Ends("a", 7, asked=True), 100.0)
-    standing.hear(Ends("b", 9, finished=True), 100.0)  # its script may have much to do after training
+    standing.hear(Ends("b", 9, finished=True), 100.0)  # The script may have much work to do after training.
     assert not standing.tick(129.0)
-    assert standing.tick(131.0) == ["a has left the job, but not ended: a thread of its script may still run"]
+    assert standing.tick(131.0) == [
+        "a has left the job, but has not exited: a thread of its script may still be running"
+    ]
     assert not standing.tick(200.0)
 
 
-def test_what_is_lost_with_all_groups_is_told() -> None:
-    """Else nobody sees from the log that a night's work is gone."""
+def test_lost_progress_is_reported_when_all_groups_restart() -> None:
+    """Otherwise the log would not show that training progress was lost."""
     standing = begun("a", "b")
     for name in ("a", "b"):
         standing.hear(Ends(name, 600), 100.0)
@@ -74,7 +76,7 @@ def test_what_is_lost_with_all_groups_is_told() -> None:
     assert len(standing.hear(Trains("b", 1), 110.0)) == 1
 
 
-def test_a_group_that_comes_after_the_first_quorum_is_told() -> None:
+def test_a_group_that_joins_after_the_first_quorum_is_reported() -> None:
     standing = Standing("llm", ["a", "b"], 0.0)
     standing.started("b", 0.0)
     standing.hear(Formed("a", 1, 1, ("a",)), 5.0)
@@ -82,26 +84,26 @@ def test_a_group_that_comes_after_the_first_quorum_is_told() -> None:
     assert standing.hear(Trains("b", 40), 8.4) == ["b: training at step 40, after 8.4 s"]
 
 
-def test_a_wait_is_told_once_it_has_lasted_and_so_is_its_end() -> None:
+def test_a_long_wait_and_its_end_are_reported() -> None:
     standing = begun("a", "b")
     for name in ("a", "b"):
         standing.hear(Waits(name, "1 of at least 2 replica groups are ready"), 20.0)
     assert not standing.tick(20.1)
     assert standing.tick(20.0 + LATER) == ["a, b: 1 of at least 2 replica groups are ready"]
     standing.hear(Waits("a", "0 of at least 2 replica groups are ready"), 25.0)
-    assert not standing.tick(25.0 + LATER), "only the figures differ"
+    assert not standing.tick(25.0 + LATER), "only the numbers differ"
     assert standing.hear(Trains("a", 50), 32.0) == ["a: training again at step 50, after 12 s"]
 
 
-def test_short_waits_are_not_told() -> None:
-    """Each change of membership has some."""
+def test_short_waits_are_not_reported() -> None:
+    """Every membership change causes short waits."""
     standing = begun("a")
     standing.hear(Waits("a", "gathering replica groups for 0.1 s"), 20.0)
     assert not standing.tick(20.2)
     assert not standing.hear(Trains("a", 50), 20.3)
 
 
-def test_while_etcd_is_away_only_that_is_told() -> None:
+def test_during_an_etcd_outage_only_the_outage_is_reported() -> None:
     standing = Standing("llm", ["a"], 0.0)
     standing.started("a", 0.0)
     assert standing.hear(EtcdAnswers("refused"), 0.5) == ["waiting for etcd: refused"]
@@ -111,7 +113,7 @@ def test_while_etcd_is_away_only_that_is_told() -> None:
     assert standing.hear(EtcdAnswers(), 11.0) == ["etcd answers now"]
 
 
-def test_how_far_the_groups_had_come() -> None:
+def test_the_final_message_says_how_far_training_got() -> None:
     standing = Standing("llm", ["a", "b"], 0.0)
     assert standing.at_end() == "before any group had joined job llm"
     standing.hear(Waits("a", "x"), 1.0)
@@ -121,5 +123,5 @@ def test_how_far_the_groups_had_come() -> None:
     assert standing.at_end() == "at step 70"
 
 
-def test_news_of_groups_of_another_name_is_no_news() -> None:
+def test_messages_from_unknown_groups_are_ignored() -> None:
     assert not Standing("llm", ["a"], 0.0).hear(Trains("x", 3), 2.0)
