@@ -16,7 +16,7 @@ LENGTH, WIDTH = 32, 64
 
 
 class Text(Dataset):
-    """Each piece of the text, as letters and the letters that follow them."""
+    """A dataset of text windows, each paired with the next letter at every position."""
 
     def __init__(self, text: str) -> None:
         self.letters = sorted(set(text))

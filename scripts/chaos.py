@@ -1,16 +1,17 @@
 #!/usr/bin/env python3
-"""Break a job on this machine from a seed, then prove from its logs that nothing was lost.
+"""Inject seeded random faults into a job on this host, then verify from its logs that nothing was lost.
 
-    python scripts/chaos.py --groups 3 --seconds 60 --seed 7    a minute of faults
-    python scripts/chaos.py --plan --seed 7                     only show what would be done
-    python scripts/chaos.py --faults kill,etcd-wipe --every 3   only these kinds
-    python scripts/chaos.py --etcd-servers 3                    lose one, the leader, the majority
-    python scripts/chaos.py --kinds                             what there is
-    make soak MINUTES=30                                        a long night
+    python scripts/chaos.py --groups 3 --seconds 60 --seed 7    inject faults for a minute
+    python scripts/chaos.py --plan --seed 7                     only print the plan
+    python scripts/chaos.py --faults kill,etcd-wipe --every 3   inject only these kinds
+    python scripts/chaos.py --etcd-servers 3                    also lose a server, the leader or a majority
+    python scripts/chaos.py --kinds                             list the kinds of faults
+    make soak MINUTES=30                                        run a long soak test
 
-Starts an etcd and replica groups that train with train_lm.py, each by an `ftkit launch` of its own, as on
-machines of their own. After a calm time, whose speed is the measure, faults strike. At the end all groups
-must train together again; then the logs are judged as by `ftkit verify`. Exit code 1: a promise was broken.
+The script starts an etcd and replica groups that run train_lm.py. Each group has its own `ftkit launch`, as
+it would on its own host. Faults begin after a fault-free period that measures the baseline speed. At the end,
+all groups must train together again, and the logs are checked as by `ftkit verify`. The exit code is 1 if a
+check failed.
 """
 
 import argparse
@@ -51,27 +52,27 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         help="ranks of each group (default: 1), or a number for each, as in 2,2,1 (with --train=--shard)",
     )
     add("--sync-every", type=int, metavar="H", help="train locally for H steps between two rounds (DiLoCo)")
-    add("--train", default="", metavar="WORDS", help="more for train_lm.py, as in --train='--quantize int8'")
+    add("--train", default="", metavar="WORDS", help="train_lm.py flags, as in --train='--quantize int8'")
     add_plan(parser, "all but a few; see --kinds")
-    add("--count", type=int, metavar="N", help="end after so many faults, however long it takes")
+    add("--count", type=int, metavar="N", help="stop after N faults, however long that takes")
     add("--kinds", action="store_true", help="list the kinds of faults and exit")
-    add("--calm", type=float, metavar="S", help="fault-free time before (default: 5 to 30 s)")
+    add("--calm", type=float, metavar="S", help="fault-free seconds at the start (default: 5 to 30)")
     add("--min-replicas", type=int, default=1, help="fewest groups that may commit (default: 1)")
-    add("--step-time", type=float, default=0.1, metavar="S", help="a step lasts this long (default: 0.1)")
-    add("--lease-ttl", type=int, default=2, metavar="S", help="life of a lease (default: 2)")
-    add("--etcd-servers", type=int, default=1, metavar="N", help="1 or 3 (default: 1)")
-    add("--etcd-auth", action="store_true", help="etcd asks for a password, and forgets tokens after 2 s")
+    add("--step-time", type=float, default=0.1, metavar="S", help="minimum step duration (default: 0.1)")
+    add("--lease-ttl", type=int, default=2, metavar="S", help="lease TTL in seconds (default: 2)")
+    add("--etcd-servers", type=int, default=1, metavar="N", help="etcd cluster size, 1 or 3 (default: 1)")
+    add("--etcd-auth", action="store_true", help="enable etcd authentication; tokens expire after 2 s")
     add("--max-pause", type=float, default=30.0, metavar="S", help="longest pause allowed (default: 30)")
     add("--patience", type=float, default=90.0, metavar="S", help="longest recovery allowed (default: 90)")
-    add("--min-goodput", type=float, default=0.0, metavar="G", help="fail below this share (default: 0)")
-    add("--out", type=Path, metavar="DIR", help="where the logs go (default: a temporary folder)")
+    add("--min-goodput", type=float, default=0.0, metavar="G", help="fail below this goodput (default: 0)")
+    add("--out", type=Path, metavar="DIR", help="folder for the logs (default: a temporary folder)")
     add("--plan", action="store_true", help="print the plan and exit")
     add("--json", action="store_true", help="print one JSON object; progress goes to stderr")
     return parser.parse_args(argv)
 
 
 def wanted(args: argparse.Namespace) -> list[str]:
-    """Return the kinds of faults; what the job's etcd cannot suffer is left out, or refused by name."""
+    """Return the fault kinds to inject. Skip unsupported kinds, or raise if one was requested by name."""
     chosen = args.faults or [kind for kind in ALL if kind not in ASKED_FOR]
     no_machines = missing() if set(chosen) & set(PARTITIONS) else ""
     found = []
@@ -80,28 +81,28 @@ def wanted(args: argparse.Namespace) -> list[str]:
         if kind in PARTITIONS and no_machines:
             reason = f"{kind} needs network namespaces: {no_machines}"
         if kind in (NOT_LOCAL if args.sync_every else LOCAL):
-            what = "means nothing to" if args.sync_every else "needs"
+            what = "does not apply to" if args.sync_every else "needs"
             reason = f"{kind} {what} local training (--sync-every)"
         if args.faults and reason:
             raise ConfigError(reason)
         if kind in PARTITIONS and reason:
-            print(f"left out: {reason}", file=sys.stderr)
+            print(f"skipped: {reason}", file=sys.stderr)
         if not reason:
             found.append(kind)
     return found
 
 
 def new_folder(out: Path | None) -> Path:
-    """Return the folder of this run; the logs of another run would be taken for this one's."""
+    """Return the folder for this run. Reject one with old journals, which would be mixed into the result."""
     folder = Path(tempfile.mkdtemp(prefix="ftkit-chaos-")) if out is None else out.resolve()
     journal = folder / "journal"
     if journal.is_dir() and any(journal.iterdir()):
-        raise ConfigError(f"{folder} holds the logs of another run, which would be taken for this one's")
+        raise ConfigError(f"{folder} holds the logs of another run, so it cannot be used for this one")
     return folder
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Make the plan, carry it out, judge, report."""
+    """Plan the faults, run the job, check its logs and print the report."""
     args = arguments(argv)
     if args.kinds:
         for name, kind in TABLE.items():
@@ -137,7 +138,7 @@ def main(argv: list[str] | None = None) -> int:
         etcd_auth=args.etcd_auth,
     )
     job = ChaosJob(setup, machines=bool(set(kinds) & set(PARTITIONS)))
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # ended from outside, it ends the job in order
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the job gracefully on SIGTERM.
     report = play(
         job,
         faults,

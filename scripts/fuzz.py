@@ -1,11 +1,11 @@
-"""Fuzz the parsers of what strangers, peers and etcd send, for as long as one likes; needs `atheris`.
+"""Fuzz the parsers for data from unauthenticated clients, peers and etcd. This needs `atheris`.
 
 pip install atheris
 python scripts/fuzz.py --list
 python scripts/fuzz.py store_stranger --seconds 600 --corpus corpus
 
-The functions are those of tests/security/targets.py, which the tests try for a moment. A finding is printed
-with the input that causes it; the exit code is then not 0. What is found belongs into the tests.
+The fuzz targets are in tests/security/targets.py, and the test suite runs them briefly. A failure is printed
+with the input that caused it, and the exit code is then nonzero. Add every such input to the tests.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ sys.path.insert(0, str(ROOT))
 
 
 def main() -> int:
-    """Parse the command line and hand over to atheris, which ends the process."""
+    """Parse the command line and run atheris, which exits the process."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("target", nargs="?", help="the parser to be fuzzed")
     parser.add_argument("--list", action="store_true", help="list the parsers and exit")
-    parser.add_argument("--seconds", type=int, default=60, metavar="S", help="for how long (default: 60)")
-    parser.add_argument("--corpus", type=Path, metavar="DIR", help="keep the inputs that lead somewhere new")
+    parser.add_argument("--seconds", type=int, default=60, metavar="S", help="time to fuzz (default: 60)")
+    parser.add_argument("--corpus", type=Path, metavar="DIR", help="keep inputs that add coverage in DIR")
     args = parser.parse_args()
     try:
         import atheris

@@ -1,12 +1,13 @@
-"""Build the package, install it into a clean environment, and train there as its first user does.
+"""Build the package, install it into a clean environment, and train there as a new user would.
 
-    python scripts/package.py                           # beside the releases that constraints.txt pins
-    python scripts/package.py --newest                  # beside the newest release of every dependency
-    python scripts/package.py --newest torch==2.7.0     # the same, but for one
-    python scripts/package.py --release                 # keep what was built in dist/, ready to be uploaded
+    python scripts/package.py                           # with the versions that constraints.txt pins
+    python scripts/package.py --newest                  # with the newest release of every dependency
+    python scripts/package.py --newest torch==2.7.0     # the same, with one dependency pinned
+    python scripts/package.py --release                 # keep the built files in dist/, ready for upload
 
-It needs nothing but a package index to install from. A release names the project's page, from which the clone
-comes, or --repository; the README's links lead there, since a package index cannot follow relative ones.
+The script needs only a package index to install from. A release links to the project's page, which is derived
+from the clone's origin or given with --repository. The README's links are rewritten to point there, because a
+package index cannot resolve relative links.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ STEPS = "5"
 
 
 def run(*words: object, folder: Path = ROOT, **variables: str) -> str:
-    """Run a command without the user's own settings, and return what it has printed; exit if it fails."""
+    """Run a command without the user's ftkit settings and return its output. Exit if the command fails."""
     print("+", *words, flush=True)
-    # With a clone on the path, that would be tried instead; without bytecode, each process compiles torch.
+    # With a clone on PYTHONPATH, the clone would be tested instead of the wheel. Without cached bytecode,
+    # every process would recompile torch.
     own = ("FTKIT_", "ETCDCTL_", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE")
     kept = {k: v for k, v in os.environ.items() if not k.startswith(own)}
     ran = subprocess.run(
@@ -43,25 +45,25 @@ def run(*words: object, folder: Path = ROOT, **variables: str) -> str:
 
 
 def page_of(remote: str) -> str:
-    """Return the page of a repository, given the address from which git fetches it; exit if that is none."""
+    """Return the web page of a repository, given its git remote URL. Exit if the URL is not recognized."""
     found = re.fullmatch(
         r"(?:(?:https?|ssh)://)?(?:[^@/]*@)?([\w-]+\.[\w.-]+)(?::\d+)?[:/](.+?)(?:\.git)?/?", remote
     )
     if found is None:
-        sys.exit("package.py: where is the project's page? Give it as --repository https://...")
+        sys.exit("package.py: cannot determine the project's page; pass --repository https://...")
     return f"https://{found[1]}/{found[2]}"
 
 
 def with_links(readme: str, page: str, version: str) -> str:
-    """Return the README with links that lead to the files of this version, wherever it is read."""
+    """Return the README with relative links replaced by absolute links to the files of this version."""
     readme = re.sub(r"\]\((?!https?:|#)", f"]({page}/blob/v{version}/", readme)
     return re.sub(r'(src|srcset)="(?!https?:)', rf'\1="{page}/raw/v{version}/', readme)
 
 
 def prepare_release(source: Path, repository: str) -> str:
-    """Copy what is committed to `source`, with its links; return the version.
+    """Clone the committed files to `source`, add the project's links, and return the version.
 
-    Refuses to give others what is not committed, or what the changelog does not describe.
+    Exit if there are uncommitted changes, or if the changelog has no section for this version.
     """
     if run("git", "status", "--porcelain"):
         sys.exit("package.py: there are changes that are not committed")
@@ -81,9 +83,9 @@ def prepare_release(source: Path, repository: str) -> str:
 
 
 def environment(folder: Path, *words: object) -> Path:
-    """Make a virtual environment, install there what pip is told to, and return where its programs are."""
+    """Create a virtual environment, run `pip install` with these arguments, and return its bin folder."""
     run(sys.executable, "-m", "venv", folder)
-    # Not compiled: most of torch is never imported.
+    # Skip bytecode compilation, because most of torch is never imported.
     run(folder / "bin/python", "-m", "pip", "install", "--quiet", "--no-compile", *words)
     return folder / "bin"
 
@@ -106,7 +108,7 @@ def build(source: Path, folder: Path) -> Path:
 
 
 def train(wheel: Path, folder: Path, words: list[str]) -> None:
-    """Install the wheel into an environment of its own, and train there, alone and in two groups."""
+    """Install the wheel into a fresh environment, and train there in standalone mode and with two groups."""
     programs = environment(folder / "venv", f"{wheel}[local]", *words)
     print(run(programs / "python", "-m", "pip", "freeze"))
     ftkit, script = programs / "ftkit", folder / "venv/share/ftkit/train_lm.py"
@@ -118,17 +120,15 @@ def train(wheel: Path, folder: Path, words: list[str]) -> None:
 
 
 def main() -> None:
-    """Build and try the package."""
+    """Build the package and test it."""
     assert __doc__
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--newest", action="store_true", help="take no pins from constraints.txt")
-    parser.add_argument("--release", action="store_true", help="keep the files, if this is fit for a release")
-    parser.add_argument(
-        "--repository", default="", help="the project's page, if not where this was cloned from"
-    )
-    parser.add_argument("requirements", nargs="*", help="installed beside the package")
+    parser.add_argument("--newest", action="store_true", help="ignore the pins in constraints.txt")
+    parser.add_argument("--release", action="store_true", help="run release checks and keep files in dist/")
+    parser.add_argument("--repository", default="", help="the project's page (default: the clone's origin)")
+    parser.add_argument("requirements", nargs="*", help="additional requirements to install")
     args = parser.parse_args()
     pins = [] if args.newest else ["-c", str(ROOT / "constraints.txt")]
     with tempfile.TemporaryDirectory(prefix="ftkit-package-") as name:
@@ -141,7 +141,7 @@ def main() -> None:
         if args.release:
             shutil.rmtree(ROOT / "dist", ignore_errors=True)
             shutil.copytree(folder / "dist", ROOT / "dist")
-            print(f"This is what is left to do: git tag v{version}, push that, and twine upload dist/*")
+            print(f"Next steps: git tag v{version}, push the tag, and twine upload dist/*")
 
 
 if __name__ == "__main__":

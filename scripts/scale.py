@@ -1,14 +1,14 @@
-"""Measure how a job's control plane behaves with many members: a death, a hundred joiners, a calm minute.
+"""Measure the control plane of a large job: while idle, after a death, and when 100 members join.
 
 python scripts/scale.py
 python scripts/scale.py --members 50,200 --json
 
-Starts an etcd on this machine and simulated members: the keepers' real parts, dozens per process, without
-trainers (`scale_member.py`). All share this machine's processors with etcd, while real keepers have their
-own: the times are upper bounds, which is why the processor seconds behind them are told as well. What only
-dozens of keepers in one process would do to each other is switched off. Prints what etcd has to do while
-nothing changes, how long it takes until all know of a death and of a hundred joiners, and with which power
-of the number of members each figure grew. Exit code 1: a promise is not kept.
+The script starts an etcd and simulated members on this host. Each member runs the real components of a keeper
+(the sidecar agent that talks to etcd) without a trainer, and dozens share a process (see `scale_member.py`).
+They share this host's CPUs with etcd, whereas real keepers have their own, so the times are upper bounds and
+the CPU seconds are reported too. Effects that arise only from running dozens of keepers in one process are
+disabled. The script prints etcd's idle load, the time until all members know of a death or of 100 joiners,
+and the power of the member count with which each metric grew. The exit code is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ JOB = "scale"
 STATS_S = 10.0
 SETTLE_S = 3.0
 WAVE = 100
-"""So many members start at a time: on a few processors, a thousand at once would starve etcd."""
+"""The number of members that start at a time. On a few CPUs, a thousand at once would starve etcd."""
 DEATH_S = 2.0
-"""A death must be known by all after this time."""
+"""The number of seconds within which all members must learn of a death."""
 TOLERANCE = 1.1
-"""Of what is allowed per second: the time that is measured begins and ends between two keep-alives."""
+"""The tolerance on the allowed request rates, because the measurement is not aligned with keep-alives."""
 SLACK = 5
-"""All but so many must be there before the first quorum: a job that grows one by one is another story."""
+"""The number of members that the first quorum may lack. Growing one member at a time is not measured here."""
 
 Row = dict[str, float]
 Counter = dict[str, float]
@@ -61,7 +61,7 @@ _PLAIN = {
 
 
 def figures(etcd: EtcdServer) -> Counter:
-    """Return what a server tells of itself: requests by method, bytes, processor seconds, its database."""
+    """Return a server's metrics: requests by method, bytes, CPU seconds, database size and memory."""
     with urllib.request.urlopen(f"{etcd.url}/metrics", timeout=30) as answer:
         text = answer.read().decode()
     found: Counter = {}
@@ -79,7 +79,7 @@ def figures(etcd: EtcdServer) -> Counter:
 
 
 def difference(after: Counter, before: Counter) -> Counter:
-    """Return what came on top."""
+    """Return the increase of each counter between two readings."""
     return {name: value - before.get(name, 0.0) for name, value in after.items()}
 
 
@@ -89,7 +89,7 @@ def requests(counter: Counter) -> float:
 
 
 class Workers:
-    """The processes that hold the members, and a pipe to each; they end with this process."""
+    """The processes that host the members, with a pipe to each. They exit together with this process."""
 
     def __init__(self, num: int, setup: dict[str, Any]) -> None:
         self.members: list[list[str]] = [[] for _ in range(num)]
@@ -106,7 +106,7 @@ class Workers:
             its.close()
 
     def order(self, worker: int | None = None, **words: Any) -> None:
-        """Tell one worker something, or all."""
+        """Send a command to one worker, or to all workers if `worker` is None."""
         for index, pipe in enumerate(self._pipes):
             if worker in (None, index):
                 pipe.send(words)
@@ -125,12 +125,12 @@ class Workers:
         self.order(index, kill=name)
 
     def wait(self, kind: str, timeout_s: float) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield the news of a kind as they come; see to the rest."""
+        """Yield the workers' messages of one kind as they arrive, and record all other messages."""
         deadline = time.monotonic() + timeout_s
         while True:
             left = deadline - time.monotonic()
             if left <= 0:
-                raise SystemExit(f"no end after {timeout_s:g} s; {self.trouble[-3:]} {self._last()}")
+                raise SystemExit(f"timed out after {timeout_s:g} s; {self.trouble[-3:]} {self._last()}")
             for pipe in multiprocessing.connection.wait(self._pipes, left):
                 index, news = self._pipes.index(pipe), pipe.recv()
                 self._note(index, news)
@@ -149,12 +149,13 @@ class Workers:
             by[index] = (max(count, news["members"]), max(at, news["at"]))
             ready = sum(count for count, _ in by.values()) == news["seats"]
             if ready and news["epoch"] > self._switched:
-                # What the vote does between trainers: all learn at one step boundary that they can enter it.
+                # Emulate the trainers' vote: all members learn at the same step boundary that they can enter
+                # the quorum.
                 self._switched = news["epoch"]
                 self.order(boundary=self._switched)
 
     def wait_together(self, timeout_s: float) -> tuple[int, float]:
-        """Wait until all members are in one quorum of them all; return it, and when the last one knew it."""
+        """Wait until one quorum has all members. Return its id and when the last member learned of it."""
         wanted = sum(len(names) for names in self.members)
         for _, news in self.wait("epoch", timeout_s):
             by = self._quorums[(news["epoch"], news["seats"])]
@@ -163,11 +164,11 @@ class Workers:
         raise AssertionError("unreachable")
 
     def newest_quorum(self) -> int:
-        """Return the newest quorum that anybody has told of."""
+        """Return the highest quorum id that any worker has reported."""
         return max((quorum_id for quorum_id, _ in self._quorums), default=0)
 
     def wait_held(self, num: int, timeout_s: float) -> None:
-        """Wait until so many member keys stand."""
+        """Wait until `num` member keys exist in etcd."""
         for index, news in self.wait("held", timeout_s):
             self._held[index] = news["held"]
             if sum(self._held.values()) >= num:
@@ -184,7 +185,7 @@ class Workers:
         return sum(used.values())
 
     def close(self) -> None:
-        """End all."""
+        """Kill all workers."""
         for process, pipe in zip(self._processes, self._pipes, strict=True):
             process.kill()
             process.join()
@@ -192,7 +193,7 @@ class Workers:
 
 
 def measure(num: int, args: argparse.Namespace) -> Row:
-    """Measure one size of job."""
+    """Run all measurements for a job with `num` members."""
     with tempfile.TemporaryDirectory(prefix="ftkit-scale-") as folder, contextlib.ExitStack() as stack:
         etcd = stack.enter_context(EtcdServer(data_dir=Path(folder) / "etcd", durable=True))
         names = [f"trainer-{i:05d}" for i in range(num)]
@@ -227,7 +228,7 @@ def measure(num: int, args: argparse.Namespace) -> Row:
 
 
 def steady(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.Namespace) -> Row:
-    """Measure what etcd has to do while nothing changes."""
+    """Measure the load on etcd while the membership does not change."""
     num = len(names)
     before, cpu, began = figures(etcd), workers.cpu(), time.monotonic()
     time.sleep(args.steady)
@@ -248,7 +249,7 @@ def steady(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
 
 
 def deaths(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.Namespace) -> Row:
-    """Kill members one by one, the first proposer among them."""
+    """Kill members one at a time, including the first quorum proposer, and measure each recovery."""
     times: list[float] = []
     costs: list[Counter] = []
     cpu = 0.0
@@ -274,7 +275,7 @@ def deaths(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
 
 
 def joiners(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.Namespace) -> Row:
-    """Let many join at once."""
+    """Start many members at once, and measure how long they take to join."""
     many = min(args.joiners, len(names))
     before = figures(etcd)
     began = time.monotonic()
@@ -290,7 +291,7 @@ def joiners(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse
 
 
 def growth(rows: list[Row]) -> dict[str, float]:
-    """Return for each figure the power of N with which it grew from the first row to the last."""
+    """Return, for each metric, the power of N with which it grew from the first row to the last."""
     first, last = rows[0], rows[-1]
     span = math.log(last["members"] / first["members"]) if len(rows) > 1 else 0.0
     return {
@@ -301,7 +302,7 @@ def growth(rows: list[Row]) -> dict[str, float]:
 
 
 def as_text(rows: list[Row]) -> str:
-    """Lay the figures out, one line each."""
+    """Format the metrics as a table with one line per metric."""
     grew = growth(rows)
     lines = [["", *(f"{row['members']:.0f}" for row in rows), "grows as"]]
     for name in (name for name in rows[0] if name != "members"):
@@ -311,18 +312,18 @@ def as_text(rows: list[Row]) -> str:
 
 
 def verdict(row: Row) -> list[str]:
-    """Return what does not hold of what is promised."""
+    """Return a description of each target that a measurement misses."""
     who, wrong = f"{row['members']:.0f} members", []
     if row["death_p50_s"] >= DEATH_S:
-        wrong.append(f"{who}: a death was known by all after {row['death_p50_s']:.2f} s")
+        wrong.append(f"{who}: all members learned of a death only after {row['death_p50_s']:.2f} s")
     idle = (row["keep_alives_of_allowed"], row["stats_of_allowed"])
     if max(idle) > TOLERANCE or row["other_requests_per_s"] > 1.0:
-        wrong.append(f"{who}: etcd has more to do than it should while nothing changes")
+        wrong.append(f"{who}: etcd receives more requests than allowed while the job is idle")
     return wrong
 
 
 def say(text: str) -> None:
-    """Tell how it goes, apart from the result."""
+    """Print a progress message to stderr, separately from the result."""
     print(text, file=sys.stderr, flush=True)
 
 
@@ -330,18 +331,17 @@ def main() -> int:
     """Parse the command line and measure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
-    add("--members", default="50,200,1000", metavar="N,N", help="sizes of job (default: 50,200,1000)")
+    add("--members", default="50,200,1000", metavar="N,N", help="job sizes (default: 50,200,1000)")
     add("--per-process", type=int, default=25, metavar="N", help="members in one process (default: 25)")
     add("--per-connection", type=int, default=16, metavar="N", help="members on one connection (default: 16)")
-    add("--lease-ttl", type=int, default=45, metavar="S", help="life of a lease (default: 45)")
-    add(
-        "--steady", type=float, default=30.0, metavar="S", help="the calm time that is measured (default: 30)"
-    )
-    add("--deaths", type=int, default=5, metavar="N", help="how many die, one by one (default: 5)")
-    add("--joiners", type=int, default=100, metavar="N", help="how many join at once (default: 100)")
+    add("--lease-ttl", type=int, default=45, metavar="S", help="lease TTL in seconds (default: 45)")
+    add("--steady", type=float, default=30.0, metavar="S", help="idle seconds to measure (default: 30)")
+    add("--deaths", type=int, default=5, metavar="N", help="members to kill, one by one (default: 5)")
+    add("--joiners", type=int, default=100, metavar="N", help="members that join at once (default: 100)")
     add("--json", action="store_true", help="print JSON")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # etcd and the workers must not be left behind
+    # Exit cleanly on SIGTERM, so that etcd and the workers are not left running.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     rows = [measure(int(num), args) for num in args.members.split(",")]
     wrong = [line for row in rows for line in verdict(row)]
     if args.json:

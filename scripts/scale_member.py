@@ -1,9 +1,10 @@
-"""Many simulated members in one process, for `scale.py`: real keepers' parts, without trainers.
+"""Simulate many members in one process for `scale.py`, using real keeper components without trainers.
 
-Each member has what a keeper has: the core and its driver, with the lease, the writer and the watches, and
-the stats. Only the event loop and the connection to etcd are shared with others of its process; etcd sees as
-many requests and streams as if they were not. Its rank is the real one, too, but what that asks for is done
-in no time. It obeys what comes over a pipe and answers there; it knows nothing of the measuring.
+Each member has the components of a keeper: the core and its driver, with the lease, the writer, the watches
+and the statistics. Members of one process share only the event loop and the etcd connection, so etcd sees as
+many requests and streams as it would from separate keepers. The rank state machine is also the real one, but
+its work completes instantly. The process takes commands from a pipe and replies there; it measures nothing
+itself.
 """
 
 from __future__ import annotations
@@ -32,23 +33,24 @@ from ftkit.keeper.stats import derive
 THREAD_STACK = 256 * 1024
 SWITCH_S = 1.0
 NICENESS = 10
-"""etcd, which has a machine of its own elsewhere, goes first."""
+"""The niceness of the workers. It gives priority to etcd, which would have its own host in production."""
 
-# gRPC wakes each waiting thread ten times a second, so that Ctrl-C finds it. One keeper has a few of them and
-# does not notice; this process has thousands, and would do nothing else.
+# gRPC wakes each waiting thread ten times a second to handle Ctrl-C. That is harmless for the few threads of
+# one keeper, but this process has thousands of threads and would do nothing else.
 channel.grpc._common.MAXIMUM_WAIT_TIMEOUT = 60.0
 
-# Likewise: each thread that waits for the interpreter's lock asks for it 200 times a second (`SWITCH_S`), and
-# the collector, which in a keeper has next to nothing to look at, would look at what dozens of them know.
+# For the same reason, `obey` raises the switch interval (`SWITCH_S`), because each thread that waits for the
+# GIL requests it 200 times a second. It also disables the garbage collector, which has little to scan in one
+# keeper but would scan the objects of dozens here.
 
-# A process that is late by seconds, as one of dozens of keepers may be here, has not lost its connection.
+# Lengthen the timeouts: with dozens of keepers, this process may be seconds late on a healthy connection.
 channel._OPTIONS = [
     (name, 30_000 if name.endswith("timeout_ms") else value) for name, value in channel._OPTIONS
 ]
 
 
 class Crowd:
-    """The members of this process, and what they tell the process that measures."""
+    """The members of this process, and their reports to the measuring process."""
 
     def __init__(self, pipe: Connection, setup: dict[str, Any]) -> None:
         self._pipe = pipe
@@ -61,27 +63,27 @@ class Crowd:
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, name="loop", daemon=True).start()
         self.boundary = 0
-        """The quorum that all its members are ready to enter, as a vote has said."""
+        """The id of the quorum that all of its members are ready to enter, according to the emulated vote."""
         self._lock = threading.Lock()
         self._known: Counter[int] = Counter()
-        """Of each quorum, how many of its members here know it."""
+        """For each quorum, the number of its members in this process that know of it."""
         self._own: dict[int, int] = {}
-        """Of each quorum, how many members it has here."""
+        """For each quorum, the number of its members in this process."""
         self._held = 0
 
     def tell(self, **news: Any) -> None:
-        """Tell the process that measures."""
+        """Send a message to the measuring process."""
         with self._lock:
             self._pipe.send(news)
 
     def connection(self) -> Etcd:
-        """Return a connection to etcd that few enough share."""
+        """Return an etcd connection that at most `per_connection` members share."""
         if len(self.members) % self.per_connection == 0:
             self._connection = Etcd(EtcdSettings(endpoints=(self.url,), timeout_s=60.0))
         return self._connection
 
     def config(self) -> JobConfig:
-        """Return what each member takes the job's settings to be."""
+        """Return the job configuration that every member uses."""
         return own_config(
             self.policy, group_world_size=1, digest_every=0, token=None, fingerprint="", layout=()
         )
@@ -94,14 +96,14 @@ class Crowd:
             self.members[name].start()
 
     def holds(self) -> None:
-        """One more member's key stands."""
+        """Report that one more member key exists in etcd."""
         with self._lock:
             self._held += 1
             held = self._held
         self.tell(held=held)
 
     def knows(self, quorum: Quorum) -> None:
-        """A member can enter a quorum, or is in it; tell when all its members here can."""
+        """Record that a member is ready for a quorum, and report once all of its local members are."""
         now = time.monotonic()
         with self._lock:
             if quorum.id not in self._own:
@@ -113,7 +115,7 @@ class Crowd:
 
 
 class Simulated:
-    """One member."""
+    """One simulated member."""
 
     def __init__(self, crowd: Crowd, name: str) -> None:
         self.crowd, self.name = crowd, name
@@ -138,24 +140,24 @@ class Simulated:
         )
 
     def start(self) -> None:
-        """Begin as a keeper does whose ranks have all connected."""
+        """Start up like a keeper whose ranks have all connected."""
         self._core.start()
         admission = Admission(self._etcd, self.crowd.keys, self.name, self.crowd.config())
         self._core.join(ev.Ready(record=self._record()), admission)
 
     def die(self) -> None:
-        """Be killed: the connection to the rank closes."""
+        """Simulate a kill of the trainer, which closes the keeper's connection to the rank."""
         self._core.post(ev.Died(how="SIGKILL", version=self.rank.version))
 
     def vote(self) -> None:
-        """End a step: if the vote says so, all switch."""
+        """Simulate the end of a step, at which all members switch quorum if the vote decided so."""
         self._core.post(ev.Tick())
 
     def _trouble(self, error: Exception) -> None:
         self.crowd.tell(trouble=f"{self.name}: {error}")
 
     def _publish(self) -> None:
-        """Publish figures, as keepers do."""
+        """Publish statistics every 10 seconds, as real keepers do."""
         self.crowd.loop.call_later(10.0, self._publish)
         self._steps += 200
         now = RankProgress(1, self.rank.version, StepPhase.COMPUTE, committed=self._steps)
@@ -197,7 +199,7 @@ class Simulated:
             self._go_on()
 
     def _go_on(self) -> None:
-        """Do what is next for the ranks: all meet, heal and commit a step in no time."""
+        """Advance the rank: the rendezvous, the heal and the first step all complete instantly."""
         rank, now = self.rank, time.monotonic()
         rank.apply_group_status(rank.group_status(now), now)
         if rank.phase is Phase.OUT:
@@ -212,9 +214,9 @@ class Simulated:
             self._core.post(ev.Entered(entered, rank.version))
 
     def _step(self, following: Quorum | None) -> None:
-        """Commit a step, with which all enter the next quorum if there is one."""
+        """Commit a step, and enter the following quorum with it if there is one."""
         rank = self.rank
-        assert rank.quorum is not None, "at work"
+        assert rank.quorum is not None, "the rank is in a quorum"
         rank.begin()
         rank.loop.end(0)
         rank.ballot(ok=True, ready=following)
@@ -224,7 +226,7 @@ class Simulated:
 
 
 def obey(pipe: Connection, setup: dict[str, Any]) -> None:
-    """Hold members, as one of several processes, until this one is killed."""
+    """Host members and execute commands from the pipe until this worker process is killed."""
     os.nice(NICENESS)
     threading.stack_size(THREAD_STACK)
     gc.disable()
@@ -233,7 +235,7 @@ def obey(pipe: Connection, setup: dict[str, Any]) -> None:
     while True:
         try:
             order = pipe.recv()
-        except EOFError:  # who measures has ended
+        except EOFError:  # The measuring process has exited.
             os._exit(0)
         if "start" in order:
             crowd.start(order["start"])

@@ -1,4 +1,4 @@
-"""Run the simulation over many seeds, or tell the story of one.
+"""Run the protocol simulation over many seeds, or print the event trace of one seed.
 
 python scripts/simulate.py --seeds 1000 --start 0
 python scripts/simulate.py --seed 17 --story
@@ -19,13 +19,13 @@ from simulation.run import draw_any, run
 
 
 def try_seed(seed: int) -> tuple[int, str, int, int]:
-    """Run one seed; return its violation, if any, and how much was done."""
+    """Run one seed, and return (seed, violation or "", number of commits, number of quorums)."""
     outcome = run(draw_any(seed))
     return seed, outcome.violation, outcome.num_commits, outcome.num_quorums
 
 
 def try_seeds(seeds: range, workers: int) -> Iterator[tuple[int, str, int, int]]:
-    """Run many seeds, in several processes if asked for."""
+    """Run many seeds, in several processes if `workers` is above 1."""
     if workers <= 1:
         yield from map(try_seed, seeds)
         return
@@ -39,9 +39,9 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1000, help="how many seeds to run")
     parser.add_argument("--start", type=int, default=0, help="the first seed")
     parser.add_argument("--seed", type=int, help="run this one seed only")
-    parser.add_argument("--story", action="store_true", help="tell the story even if all is well")
+    parser.add_argument("--story", action="store_true", help="print the event trace even if the seed passes")
     parser.add_argument("--workers", type=int, default=1, help="number of processes")
-    parser.add_argument("--most", type=int, default=10, help="stop after so many failing seeds")
+    parser.add_argument("--most", type=int, default=10, help="stop after this many failing seeds")
     arguments = parser.parse_args()
     if arguments.seed is not None:
         outcome = run(draw_any(arguments.seed), keep_story=True)
@@ -53,7 +53,7 @@ def main() -> int:
 
 
 def soak(seeds: range, workers: int, most: int) -> int:
-    """Run all seeds with some progress; tell the story of the first that fails."""
+    """Run all seeds while printing progress, and print the event trace of the lowest failing seed."""
     begun, failed, commits, quorums = time.monotonic(), [], 0, 0
     for done, (seed, violation, num_commits, num_quorums) in enumerate(try_seeds(seeds, workers), 1):
         commits, quorums = commits + num_commits, quorums + num_quorums
@@ -68,7 +68,7 @@ def soak(seeds: range, workers: int, most: int) -> int:
     print(f"{len(failed)} of {done} seeds failed; {commits} commits in {quorums} quorums")
     if failed:
         print(run(draw_any(min(failed)), keep_story=True))
-        print(f"again: python scripts/simulate.py --seed {min(failed)} --story")
+        print(f"to reproduce: python scripts/simulate.py --seed {min(failed)} --story")
     return int(bool(failed))
 
 

@@ -1,4 +1,4 @@
-"""A small byte-level language model, and text that every machine has: the standard library's own."""
+"""A small byte-level language model, and training text taken from the Python standard library."""
 
 import pydoc_data.topics
 import sysconfig
@@ -10,7 +10,7 @@ from torch.nn import functional
 
 
 def read_text(limit: int) -> torch.Tensor:
-    """Return English and Python that every machine has, at most `limit` bytes."""
+    """Return at most `limit` bytes of English and Python text from the standard library."""
     text = "\n".join(pydoc_data.topics.topics[name] for name in sorted(pydoc_data.topics.topics)).encode()
     for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
         if len(text) >= limit:
@@ -33,7 +33,7 @@ class Windows(torch.utils.data.Dataset[torch.Tensor]):
 
 
 class Block(nn.Module):
-    """Causal self-attention and a multilayer perceptron, each normalized before and added after."""
+    """A pre-norm transformer block: causal self-attention and an MLP, each with a residual connection."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Block(nn.Module):
 
 
 class LanguageModel(nn.Module):
-    """A transformer over bytes; called with (batch, context + 1) of them it gives the loss in nats."""
+    """A byte-level transformer that maps a (batch, context + 1) tensor of bytes to the loss in nats."""
 
     def __init__(self, width: int, layers: int, context: int) -> None:
         super().__init__()

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Teach a small model which text describes which picture, as CLIP learns it; the lines of ftkit are marked.
+"""Train a small CLIP-style model to match images with captions. Comments mark the lines that ftkit adds.
 
     FTKIT_ALONE=1 python scripts/train_clip.py              one process, without an etcd
     ftkit launch --groups 3 -- scripts/train_clip.py        three replica groups on this machine
 
-Each picture is compared with the texts of all replicas, so a step is one batch, however many share it. Kill a
-replica at any moment: the weights at the end are the same, up to rounding. Pictures and texts are made here.
+Each image is compared with the captions of all replicas, so a step uses one global batch regardless of the
+number of replicas. If you kill a replica at any moment, the final weights are the same up to rounding. The
+script generates the images and captions itself.
 """
 
 import argparse
@@ -34,11 +35,11 @@ SIZES = {"small": 0.35, "large": 0.55}
 CHOICES = (SIZES, COLOURS, SHAPES, ROWS, COLUMNS)
 WORDS = [word for choice in CHOICES for word in choice]
 TEXTS = list(itertools.product(*CHOICES))
-"""Each a size, a colour, a shape and a place, such as: large red ring, lower left."""
+"""All captions. Each names a size, a colour, a shape and a position, such as "large red ring, lower left"."""
 
 
 class Pictures(torch.utils.data.Dataset[tuple[torch.Tensor, torch.Tensor]]):
-    """A noisy picture for each text, and the text's words as numbers."""
+    """A dataset with a noisy image for each caption, paired with the caption's token ids."""
 
     def __init__(self, side: int = 16) -> None:
         axis = torch.linspace(-1, 1, side)
@@ -56,7 +57,7 @@ class Pictures(torch.utils.data.Dataset[tuple[torch.Tensor, torch.Tensor]]):
 
 
 class TwoEncoders(nn.Module):
-    """Map pictures and texts to directions in one space."""
+    """An image encoder and a text encoder that map to unit vectors in a shared space."""
 
     def __init__(self, width: int = 32) -> None:
         super().__init__()
@@ -71,17 +72,17 @@ class TwoEncoders(nn.Module):
         self.sharpness = nn.Parameter(torch.tensor(2.0))
 
     def forward(self, pictures: torch.Tensor, texts: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Return the directions of both, and by how much to multiply their products."""
+        """Return the normalized image and text embeddings, and the scale for their dot products."""
         of_pictures, of_texts = self.picture(pictures), self.text(texts)
         return functional.normalize(of_pictures), functional.normalize(of_texts), self.sharpness.exp()
 
 
 def main() -> None:
-    """Train."""
+    """Parse the command line and train the model."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
-    parser.add_argument("--epochs", type=int, default=30, help="passes over the pictures (default: 30)")
-    parser.add_argument("--batch-size", type=int, default=60, help="of all replicas (default: 60)")
-    parser.add_argument("--save", metavar="FILE", help="write the weights there at the end")
+    parser.add_argument("--epochs", type=int, default=30, help="passes over the images (default: 30)")
+    parser.add_argument("--batch-size", type=int, default=60, help="global batch size (default: 60)")
+    parser.add_argument("--save", metavar="FILE", help="write the final weights to FILE")
     args = parser.parse_args()
     torch.manual_seed(0)
     torch.set_num_threads(1)
@@ -97,18 +98,18 @@ def main() -> None:
         model.load_state_dict(state["model"])
         steps.load_state_dict(state["optimizer"])
 
-    # ftkit: the manager finds the other replicas; what it is given here is what a newcomer receives.
+    # ftkit: the manager finds the other replicas. A replica that joins receives the state registered here.
     with ftkit.Manager(load_state_dict=load_state_dict, state_dict=state_dict) as manager:
         replica = ftkit.DistributedDataParallel(manager, model)  # ftkit: averages gradients over the replicas
-        steps = ftkit.Optimizer(manager, optimizer)  # ftkit: step() votes
-        loader = ftkit.DataLoader(  # ftkit: these samples in each step, whoever is there, and at once
+        steps = ftkit.Optimizer(manager, optimizer)  # ftkit: step() votes on whether to commit
+        loader = ftkit.DataLoader(  # ftkit: the same global batch in each step, for any number of replicas
             manager, training, args.batch_size, global_batch_size=args.batch_size, epochs=args.epochs
         )
         for batches in loader:
             steps.zero_grad()
             for batch in batches:
                 pictures, texts, sharpness = replica(*batch)
-                pictures, _ = ftkit.all_gather(manager, pictures)  # ftkit: those of all replicas
+                pictures, _ = ftkit.all_gather(manager, pictures)  # ftkit: the embeddings of all replicas
                 texts, _ = ftkit.all_gather(manager, texts)
                 products, matches = sharpness * pictures @ texts.T, torch.arange(len(texts))
                 loss = functional.cross_entropy(products, matches)

@@ -1,14 +1,15 @@
 #!/usr/bin/env python3
-"""Train a small byte-level language model: a plain PyTorch loop, with the lines that ftkit adds marked.
+"""Train a small byte-level language model in a plain PyTorch loop. Comments mark what ftkit adds.
 
-    python scripts/train_lm.py                                          alone, with an etcd of its own
+    python scripts/train_lm.py                                          one replica with an embedded etcd
     ftkit launch --groups 3 -- scripts/train_lm.py                      three replica groups on this machine
-    ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_lm.py  of two ranks each (--shard: FSDP)
-    ftkit launch --groups 3 -- scripts/train_lm.py --sync-every 50      three that meet every 50 steps only
+    ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_lm.py  two ranks per group (--shard: FSDP)
+    ftkit launch --groups 3 -- scripts/train_lm.py --sync-every 50      three groups that sync every 50 steps
     FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a torchrun --nproc-per-node 2 scripts/train_lm.py
 
-Kill one of several at any moment: the others repeat the step in flight and go on; started again, it receives
-their weights. Model and text are in tiny_lm.py, which knows nothing of ftkit.
+You can kill one of several groups at any moment. The others repeat the step in flight and continue, and the
+group receives their weights when it restarts. The model and the text are in tiny_lm.py, which does not use
+ftkit.
 """
 
 import argparse
@@ -44,33 +45,41 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         description=examples[0], epilog=examples[1], formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--steps", type=int, default=2000, help="train until so many steps are committed (default: 2000)")
-    add("--epochs", type=int, help="or until the text has been read so often (default: no limit)")
+    add("--steps", type=int, default=2000, help="train until this many steps are committed (default: 2000)")
+    add("--epochs", type=int, help="stop after this many passes over the text (default: no limit)")
     add("--batch-size", type=int, default=16, help="samples per rank and step (default: 16)")
     add("--width", type=int, default=128, help="size of the hidden states (default: 128)")
     add("--layers", type=int, default=4, help="number of transformer blocks (default: 4)")
-    add("--context", type=int, default=64, help="bytes that the model sees (default: 64)")
-    add("--text-bytes", type=int, default=4_000_000, help="how much text to read (default: 4000000)")
+    add("--context", type=int, default=64, help="context length in bytes (default: 64)")
+    add("--text-bytes", type=int, default=4_000_000, help="bytes of text to read (default: 4000000)")
     add("--lr", type=float, default=2e-3, help="peak learning rate (default: 2e-3)")
-    add("--warmup", type=int, default=20, help="steps until the peak, then a cosine (default: 20)")
-    add("--decay-steps", type=int, help="where the cosine ends (default: --steps)")
-    add("--seed", type=int, default=0, help="of weights and shuffling; the same on all replicas (default: 0)")
+    add("--warmup", type=int, default=20, help="warmup steps before the cosine decay (default: 20)")
+    add("--decay-steps", type=int, help="step at which the cosine decay ends (default: --steps)")
+    add("--seed", type=int, default=0, help="seed of weights and data, equal on all replicas (default: 0)")
     add("--min-replicas", type=int, help="fewest replica groups that may commit [FTKIT_MIN_REPLICAS]")
     add("--shard", action="store_true", help="split the model over the ranks of its group (FSDP2)")
-    add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda: GPU LOCAL_RANK (default: cpu)")
-    add("--threads", type=int, default=1, help="of torch; groups on one machine share its cores (default: 1)")
-    add("--checkpoint", type=Path, metavar="DIR", help="save there, and resume from there")
-    add("--checkpoint-every", type=int, default=200, metavar="N", help="steps (default: 200)")
-    add("--eval-every", type=int, default=100, metavar="N", help="steps, and last (default: 100; 0: never)")
-    add("--log-jsonl", type=Path, metavar="DIR", help="append a JSON line per step and event to a file there")
-    add("--log-samples", action="store_true", help="with the numbers of the samples that each step takes")
+    add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda uses GPU LOCAL_RANK (default: cpu)")
+    add("--threads", type=int, default=1, help="torch threads; groups on a host share its cores (default: 1)")
+    add("--checkpoint", type=Path, metavar="DIR", help="save checkpoints to DIR and resume from it")
+    add("--checkpoint-every", type=int, default=200, metavar="N", help="save every N steps (default: 200)")
+    add(
+        "--eval-every",
+        type=int,
+        default=100,
+        metavar="N",
+        help="evaluate every N steps and at the end (default: 100; 0: never)",
+    )
+    add(
+        "--log-jsonl", type=Path, metavar="DIR", help="append a JSON line per step and event to a file in DIR"
+    )
+    add("--log-samples", action="store_true", help="also log the indices of the samples of each step")
     add("--hash", action="store_true", help="print a SHA-256 of parameters and optimizer state at the end")
-    add("--hash-every", type=int, default=0, metavar="N", help="and log one every N steps (default: never)")
-    add("--sync-every", type=int, metavar="H", help="train alone for H steps between two averages (DiLoCo)")
-    add("--fragments", type=int, default=1, metavar="P", help="average a P-th of the model at a time")
-    add("--sync-delay", default="0", metavar="STEPS", help="train on for so many while it travels, or `any`")
-    add("--quantize", choices=("int8", "int4"), help="how averages travel (default: float32)")
-    add("--step-time", type=float, default=0.0, metavar="S", help="let a step last at least this long")
+    add("--hash-every", type=int, default=0, metavar="N", help="log a SHA-256 every N steps (default: never)")
+    add("--sync-every", type=int, metavar="H", help="train locally for H steps between averages (DiLoCo)")
+    add("--fragments", type=int, default=1, metavar="P", help="average 1/P of the model at a time")
+    add("--sync-delay", default="0", metavar="STEPS", help="steps to train during an average, or `any`")
+    add("--quantize", choices=("int8", "int4"), help="wire format of averages (default: float32)")
+    add("--step-time", type=float, default=0.0, metavar="S", help="minimum seconds per step")
     args = parser.parse_args(argv)
     if args.shard and args.checkpoint:
         parser.error("--checkpoint writes whole models; docs/sharding.md shows how to save shards")
@@ -78,7 +87,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
 
 
 class Journal:
-    """A file of JSON lines that survives the loss of its writer: each line is one write."""
+    """A file of JSON lines that stays readable if its writer is killed, because each line is one write."""
 
     def __init__(self, folder: Path | None, manager: ftkit.Manager, rank: int) -> None:
         self.file = -1
@@ -87,20 +96,20 @@ class Journal:
             folder.mkdir(parents=True, exist_ok=True)
             path = folder / f"{manager.replica_id}.{rank}.jsonl"
             self.file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-            os.write(self.file, b"\n")  # a predecessor may have been killed in the middle of a line
+            os.write(self.file, b"\n")  # The previous process may have been killed in the middle of a line.
 
     def write(self, type: str, **content: object) -> None:
-        """Append a line; times are seconds of the clock that all processes of a machine share."""
+        """Append a line, timestamped with the monotonic clock that all processes of a host share."""
         if self.file >= 0:
             line = {"type": type, "monotonic": time.monotonic(), **self.head, **content}
             os.write(self.file, json.dumps(line).encode() + b"\n")
 
 
 def digest(optimizer: torch.optim.Optimizer, *, moments: bool = True, whole: bool = False) -> str:
-    """Return the SHA-256 of this rank's parameters and optimizer state: equal on all replicas.
+    """Return the SHA-256 of this rank's parameters and optimizer state, which is equal on all replicas.
 
-    `whole`: shards are put together first. All ranks of a group do that together, and groups may have
-    different numbers of them.
+    With `whole`, shards are gathered first, so that groups with different numbers of ranks get the same hash.
+    All ranks of a group must then call this function together.
     """
     sha = hashlib.sha256()
     for parameter in optimizer.param_groups[0]["params"]:
@@ -113,13 +122,13 @@ def digest(optimizer: torch.optim.Optimizer, *, moments: bool = True, whole: boo
 
 
 def which_etcd() -> str | None:
-    """Return `embedded` when one is needed, none is named, and none answers at the usual address."""
+    """Return "embedded" if etcd is needed but none is configured or listening at the default address."""
     if any(os.environ.get(name, "").strip() for name in ("FTKIT_ETCD", "ETCDCTL_ENDPOINTS", "FTKIT_ALONE")):
         return None
     try:
         socket.create_connection(("127.0.0.1", 2379), timeout=1.0).close()
     except OSError:
-        print("no etcd is named (FTKIT_ETCD) and none answers on this machine: starting one (embedded)")
+        print("FTKIT_ETCD is not set and no etcd answers on this machine: starting one (embedded)")
         return "embedded"
     return None
 
@@ -127,7 +136,7 @@ def which_etcd() -> str | None:
 def optimizer_of(
     args: argparse.Namespace, model: nn.Module
 ) -> tuple[torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
-    """Return the optimizer, and the schedule of its learning rate: a warmup, then a cosine."""
+    """Return the optimizer and its learning rate schedule: a linear warmup followed by cosine decay."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, weight_decay=0.05, fused=True)
     decay = max(args.decay_steps or args.steps, args.warmup + 1)
     schedule = torch.optim.lr_scheduler.LambdaLR(
@@ -142,16 +151,17 @@ def optimizer_of(
 
 
 def average_over_ranks(model: nn.Module, ranks: int) -> None:
-    """Average the gradients inside of this group."""
+    """Average the gradients over the ranks of this group."""
     for gradient in (p.grad for p in model.parameters() if ranks > 1 and p.grad is not None):
         dist.all_reduce(gradient)
         gradient.div_(ranks)
 
 
 class Rounds:
-    """Tells of local training: of each inner step, and of each round what all replicas agree on then.
+    """A logger for local training that records each inner step, and the agreed state after each round.
 
-    `made` counts the inner steps. It is averaged like the weights, so that a log proves what became of each.
+    `made` counts the inner steps. It is averaged like the weights, so the log shows whether any step was lost
+    or counted twice.
     """
 
     def __init__(self, args: argparse.Namespace, model: nn.Module, held_out: torch.Tensor) -> None:
@@ -161,12 +171,12 @@ class Rounds:
         self.loss = self.shared = 0.0
 
     def begin(self, journal: Journal, local: ftkit.DiLoCo, optimizer: torch.optim.Optimizer) -> None:
-        """The job is joined."""
+        """Start logging, after this replica has joined the job."""
         self.journal, self.local, self.optimizer = journal, local, optimizer
         self.shared = self.made.item()
 
     def end_step(self, loss: float) -> None:
-        """An inner step has ended, perhaps with a merge."""
+        """Log the end of an inner step, which may have included a merge."""
         self.loss = loss
         self.journal.write(
             "inner", step=self.local.local_step, learnt=self.made.item(), shared=self.shared,
@@ -174,16 +184,18 @@ class Rounds:
         )  # fmt: skip
 
     def merged(self, number: int) -> None:
-        """The model has taken over the result of a round."""
+        """Log a round after its result has been merged, and evaluate the model if that is due."""
         last, args = self.local.last_round, self.args
         every = args.eval_every * args.fragments // args.sync_every or 1
         evaluates, held_out_loss = args.eval_every > 0 and number % every == 0, 0.0
         with self.local.global_parameters(), torch.no_grad():
             self.shared = self.made.item()
             sha256 = digest(self.optimizer, moments=False) if args.hash_every else ""
-            if evaluates or not self.loss:  # the first round deals samples, before any step
+            # The first round only assigns samples, so there is no training loss yet.
+            if evaluates or not self.loss:
                 held_out_loss = self.model(self.held_out).item()
-        if self.journal.head["replica"] not in last.members:  # it was away, and has received the result
+        # This replica missed the round and only received its result.
+        if self.journal.head["replica"] not in last.members:
             return
         self.journal.write(
             "step", epoch=last.version.epoch, step=number, committed=True, members=last.members,
@@ -196,7 +208,7 @@ class Rounds:
             print(f"round {number}: loss {self.loss:.3f}, held out {held_out_loss:.3f}")
 
     def end(self) -> None:
-        """Training has ended, perhaps because this replica was asked to leave."""
+        """Log the end of training, which also happens when this replica is asked to leave."""
         cause, last = sys.exc_info()[1], self.local.last_round
         error = "" if cause is None or isinstance(cause, Left) else repr(cause)
         self.journal.write("end", step=last.number, version=str(last.version), error=error)
@@ -208,16 +220,16 @@ def train_locally(
     training: torch.utils.data.Dataset,
     held_out: torch.Tensor,
 ) -> None:
-    """Train alone between rounds: a plain loop, and what ftkit adds is around it."""
+    """Train with DiLoCo. The loop is plain PyTorch, and everything that ftkit adds is outside it."""
     with ExitStack() as ends:
         manager = ends.enter_context(ftkit.Manager(min_replicas=args.min_replicas, etcd=which_etcd()))
         rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-        if ranks > 1:  # the ranks of this group only, as in any PyTorch script
+        if ranks > 1:  # This process group spans only this replica group, as in any PyTorch script.
             dist.init_process_group(BACKENDS[args.device])
             ends.callback(dist.destroy_process_group)
         rounds = Rounds(args, model, held_out)
         for part in (*model.blocks, model) if args.shard else ():
-            fully_shard(part, mesh=init_device_mesh(args.device, (ranks,)))  # torch's own
+            fully_shard(part, mesh=init_device_mesh(args.device, (ranks,)))  # plain torch FSDP2
         optimizer, schedule = optimizer_of(args, model)
         journal = Journal(args.log_jsonl, manager, rank)
         journal.write("start", training=len(training), seed=args.seed, context=args.context, ranks=ranks)
@@ -250,14 +262,15 @@ def train_locally(
                 optimizer.step()
                 rounds.end_step(loss.item())
                 time.sleep(max(0.0, begun + args.step_time - time.monotonic()))
-                if local.last_round.inner_steps >= args.steps:  # not `local_step`: all end alike
+                # Unlike `local_step`, this count is the same on all replicas, so they stop together.
+                if local.last_round.inner_steps >= args.steps:
                     break
         finally:
             rounds.end()
 
 
 def main(argv: list[str] | None = None) -> None:
-    """Train."""
+    """Parse the command line and train the model."""
     args = arguments(argv)
     torch.set_num_threads(args.threads)
     torch.manual_seed(args.seed)
@@ -281,7 +294,7 @@ def main(argv: list[str] | None = None) -> None:
         model.load_state_dict(state["model"])
         steps.load_state_dict(state["optimizer"])
 
-    # ftkit: the manager finds the other replica groups; what it is given here is what a newcomer receives.
+    # ftkit: the manager finds the other groups. A group that joins receives the state registered here.
     manager = ftkit.Manager(
         load_state_dict=load_state_dict,
         state_dict=state_dict,
@@ -290,17 +303,18 @@ def main(argv: list[str] | None = None) -> None:
     )
     rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
     if args.shard and "RANK" not in os.environ:
-        raise ConfigError("--shard needs ranks that know each other (ftkit launch --nproc-per-group)")
-    if ranks > 1 or args.shard:  # the ranks of this group only, as in any PyTorch script
+        raise ConfigError("--shard needs a torch.distributed environment (ftkit launch --nproc-per-group)")
+    if ranks > 1 or args.shard:  # This process group spans only this replica group, as in any PyTorch script.
         dist.init_process_group(BACKENDS[args.device])
-    if args.shard:  # ftkit: torch's fully_shard, and the average over the groups
+    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the groups
         ftkit.fully_shard(manager, model, units=model.blocks, mesh=init_device_mesh(args.device, (ranks,)))
         replica = model
     else:
         replica = ftkit.DistributedDataParallel(manager, model)  # ftkit: averages gradients over the groups
     optimizer, schedule = optimizer_of(args, model)
-    steps = ftkit.Optimizer(manager, optimizer, [schedule])  # ftkit: step() votes; the schedule follows
-    loader = ftkit.DataLoader(  # ftkit: each sample once, whoever comes and goes
+    # ftkit: step() votes on whether to commit, and steps the schedule if so
+    steps = ftkit.Optimizer(manager, optimizer, [schedule])
+    loader = ftkit.DataLoader(  # ftkit: uses each sample once, even as replicas join and leave
         manager, training, args.batch_size, seed=args.seed, epochs=args.epochs,
         group_rank=rank, group_world_size=ranks,
     )  # fmt: skip
@@ -317,7 +331,7 @@ def main(argv: list[str] | None = None) -> None:
         print(f"resumed at step {manager.current_step()} from {checkpoint}")
 
     def save() -> None:
-        if not checkpoint or not manager.is_checkpoint_writer():  # ftkit: one of all ranks writes
+        if not checkpoint or not manager.is_checkpoint_writer():  # ftkit: only one rank of the job writes
             return
         checkpoint.parent.mkdir(parents=True, exist_ok=True)
         parts = {
@@ -327,10 +341,10 @@ def main(argv: list[str] | None = None) -> None:
         }
         part = checkpoint.with_name(f"{manager.replica_id}.tmp")
         torch.save({**state_dict(), **parts}, part)
-        part.replace(checkpoint)  # a reader finds the old one or the new one, whole
+        part.replace(checkpoint)  # The rename is atomic, so a reader never sees a partial checkpoint.
 
     def train_step(batch: torch.Tensor) -> float:
-        """One step of training, as it would be without ftkit."""
+        """Run one training step, which looks the same as without ftkit."""
         steps.zero_grad()
         loss = replica(batch.to(args.device))
         (loss * loader.loss_scale).backward()
@@ -361,7 +375,8 @@ def main(argv: list[str] | None = None) -> None:
             )  # fmt: skip
             time.sleep(max(0.0, begun + args.step_time - time.monotonic()))
             begun = time.monotonic()
-            if not steps.committed:  # ftkit: a member is gone; the same samples come again, to who is left
+            # ftkit: a member was lost; the remaining members get the same samples again
+            if not steps.committed:
                 continue
             if args.hash_every and attempt % args.hash_every == 0:
                 journal.write("hash", version=str(manager.version), sha256=digest(optimizer, whole=True))
@@ -375,10 +390,10 @@ def main(argv: list[str] | None = None) -> None:
             if attempt >= args.steps:
                 break
         save()
-    finally:  # also when asked to leave: `ftkit drain`, SIGTERM
+    finally:  # This also runs when the replica is asked to leave, by `ftkit drain` or SIGTERM.
         cause, version = sys.exc_info()[1], str(manager.version)
         error = "" if cause is None or isinstance(cause, Left) else repr(cause)
-        # After an error other ranks of this group may not come to this.
+        # After an error, the other ranks of this group may never reach the collective in `digest`.
         sha256 = "" if error and args.shard else digest(optimizer, whole=True)
         journal.write(
             "end", step=manager.current_step(), version=version, sha256=sha256, data=loader.state_dict(),
@@ -398,4 +413,4 @@ if __name__ == "__main__":
         main()
     except ConfigError as error:
         print(f"train_lm: {error}", file=sys.stderr)
-        sys.exit(2)  # `ftkit launch` does not start it again: it would end the same way
+        sys.exit(2)  # `ftkit launch` does not restart after exit code 2, because the error would recur.

@@ -5,8 +5,9 @@
     ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_titan.py     debug size; runs on CPUs, too
     ftkit launch --groups 2 --nproc-per-group 4 -- scripts/train_titan.py --tensor-parallel 2
 
-The model, its sizes and its parallelism are torchtitan's, in `titan_model`; the loop is a plain one. What
-ftkit adds is marked. train_titan_recipe.py has torchtitan 0.4 with its own trainer, for torch 2.15.
+`titan_model` builds the model with torchtitan's sizes and parallelism, and the training loop is plain
+PyTorch. Comments mark what ftkit adds. For torchtitan 0.4 with its own trainer (torch 2.15), see
+train_titan_recipe.py.
 """
 
 import argparse
@@ -21,7 +22,7 @@ from torch.nn.functional import cross_entropy
 
 import ftkit
 
-if not torch.cuda.is_available():  # torchtitan takes a GPU for granted; read by the modules below
+if not torch.cuda.is_available():  # torchtitan assumes a GPU. The modules imported below read these values.
     titan_device.device_type, titan_device.device_module = "cpu", torch.cpu
 
 from tiny_lm import Windows, read_text
@@ -30,7 +31,7 @@ from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAt
 from torchtitan.models.llama3 import config_registry
 
 DEVICE = torch.device(titan_device.device_type)
-"""The launcher gives each rank its own GPU by `LOCAL_RANK`."""
+"""The type of device to train on. Each rank uses the GPU that the launcher assigns through `LOCAL_RANK`."""
 
 
 def arguments() -> argparse.Namespace:
@@ -39,9 +40,9 @@ def arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--steps", type=int, default=100, help="train until so many steps are committed (default: 100)")
+    add("--steps", type=int, default=100, help="train until this many steps are committed (default: 100)")
     add("--batch-size", type=int, default=4, help="samples per rank and step (default: 4)")
-    add("--context", type=int, default=128, help="tokens, here bytes, that the model sees (default: 128)")
+    add("--context", type=int, default=128, help="context length in tokens (bytes) (default: 128)")
     add("--tensor-parallel", type=int, default=1, help="ranks that split each layer (default: 1)")
     return parser.parse_args()
 
@@ -54,7 +55,8 @@ def titan_model(args: argparse.Namespace) -> tuple[torch.nn.Module, ParallelDims
     config.parallelism.spmd_backend = "partial_dtensor"
     spec = config.model_spec
     for _, _, place, name in [*spec.model.traverse(FlexAttention.Config)]:
-        setattr(place, name, ScaledDotProductAttention.Config())  # the other one compiles, for GPUs
+        # FlexAttention is compiled, and needs a GPU.
+        setattr(place, name, ScaledDotProductAttention.Config())
     spec.model.update_from_config(config=config)
     with torch.device("meta"):
         model = spec.model.build()
@@ -70,7 +72,7 @@ def titan_model(args: argparse.Namespace) -> tuple[torch.nn.Module, ParallelDims
     )
     for module in model.modules():
         if isinstance(module, FSDPModule):
-            module.set_force_sum_reduction_for_comms(True)  # gloo does not scale what it sums
+            module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale values during a reduction.
     model.to_empty(device=DEVICE)
     with torch.no_grad():
         model.init_weights(buffer_device=None)
@@ -78,11 +80,11 @@ def titan_model(args: argparse.Namespace) -> tuple[torch.nn.Module, ParallelDims
 
 
 def main() -> None:
-    """Train until `--steps` steps are committed; the end says whether all groups hold the same weights."""
+    """Train until `--steps` steps are committed, then print a weight hash to compare between groups."""
     args = arguments()
     if DEVICE.type == "cuda":
         torch.cuda.set_device(dist.get_node_local_rank())
-    dist.init_process_group()  # of this replica group only
+    dist.init_process_group()  # This process group spans only this replica group.
     model, dims = titan_model(args)
     optimizer = torch.optim.AdamW(model.parameters(), lr=8e-4, weight_decay=0.1)
 
@@ -94,8 +96,10 @@ def main() -> None:
         return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
 
     with ftkit.Manager(load_state_dict=load, state_dict=save) as manager:  # ftkit
-        ftkit.replicate(manager, model)  # ftkit: averages over the groups what torchtitan has sharded
-        steps = ftkit.Optimizer(manager, optimizer)  # ftkit: a step counts when all groups have it
+        # ftkit: averages the gradients of torchtitan's shards over the groups
+        ftkit.replicate(manager, model)
+        # ftkit: a step is committed only if all groups complete it
+        steps = ftkit.Optimizer(manager, optimizer)
         windows = Windows(read_text(4_000_000), args.context)
         loader = ftkit.DataLoader(
             manager, windows, args.batch_size, mesh=dims.get_optional_mesh("batch")
@@ -104,11 +108,11 @@ def main() -> None:
             steps.zero_grad()
             tokens = batch.to(DEVICE)
             logits = model(tokens[:, :-1])
-            if isinstance(logits, DTensor):  # tensor parallelism splits them by token
+            if isinstance(logits, DTensor):  # Tensor parallelism shards the logits by token.
                 logits = logits.full_tensor()
             loss = cross_entropy(logits.flatten(0, 1).float(), tokens[:, 1:].flatten())
             loss.backward()
-            ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: the same norm on all
+            ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: the same norm on all ranks
             steps.step()
             if steps.committed and manager.current_step() % 10 == 0 and dist.get_rank() == 0:
                 print(

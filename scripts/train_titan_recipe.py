@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
-"""Let torchtitan's own trainer train its Llama recipe, as one replica group of a fault tolerant job.
+"""Run torchtitan's own trainer on its Llama recipe, as one replica group of a fault tolerant job.
 
     pip install torchtitan==0.4.0 torch==2.15.0
     ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_titan_recipe.py
     ftkit launch --groups 2 --nproc-per-group 4 -- scripts/train_titan_recipe.py --tensor-parallel 2
 
-Loop, model, parallelism, loss, optimizer and schedule are torchtitan's. `Engine` and `Trainer` are all that
-ftkit adds; `recipe` and `Text` make the debug recipe run without a GPU and without a download.
+The training loop, model, parallelism, loss, optimizer and schedule come from torchtitan. `Engine` and
+`Trainer` contain everything that ftkit adds. `recipe` and `Text` let the debug recipe run without a GPU or a
+download.
 """
 
 import argparse
@@ -26,7 +27,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 import ftkit
 
-if not torch.cuda.is_available():  # torchtitan takes a GPU for granted; read by the modules below
+if not torch.cuda.is_available():  # torchtitan assumes a GPU. The modules imported below read these values.
     titan_device.device_type = "cpu"
     titan_device.device_module = SimpleNamespace(
         get_device_name=lambda _: "CPU",
@@ -51,29 +52,30 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 
 class StepLost(Exception):
-    """Leaves torchtitan's step, which takes it for granted that the model was updated."""
+    """The exception that exits torchtitan's step early, because that step assumes the model was updated."""
 
 
 class Engine(training_engine.TrainingEngine):
-    """Averages gradients over the groups, and updates the model when all have voted for it."""
+    """A training engine that averages gradients over the groups and updates only after a successful vote."""
 
     def join(self, manager: ftkit.Manager) -> None:
-        """Say what is averaged, and what a group that joins receives."""
+        """Register the model for gradient averaging, and the state that a joining group receives."""
         self.manager, self.replica = manager, ftkit.replicate(manager, self.model_parts)
         optim = self.optim
         parts = [self, *self.model_parts, optim.optimizers, optim.lr_schedulers, optim.ema]
         manager.register_state({f"titan{i}": part for i, part in enumerate(parts) if part is not None})
-        optim.gradient_clipper = SimpleNamespace(clip_grad_norm_=lambda *_, **__: self.norm)  # see below
+        # `optim_step` has already clipped the gradients.
+        optim.gradient_clipper = SimpleNamespace(clip_grad_norm_=lambda *_, **__: self.norm)
 
     def forward_backward(self, **batches: Any) -> Any:
-        """Average once in a step: each micro-batch, and each chunk of its loss, has a backward pass."""
+        """Average gradients once per step, although each micro-batch and loss chunk has a backward pass."""
         with self.replica.no_sync():
             result = super().forward_backward(**batches)
         self.replica.average()
         return result
 
     def optim_step(self) -> torch.Tensor:
-        """Clip by one norm in all groups, and vote."""
+        """Clip the gradients by the same norm in all groups, vote, and update if the vote passes."""
         self.norm = ftkit.clip_grad_norm_(self.manager, self.optim.parameters, self.optim.config.max_norm)
         if not self.manager.should_commit():
             raise StepLost
@@ -82,12 +84,12 @@ class Engine(training_engine.TrainingEngine):
         return self.norm
 
     def save_checkpoint(self, *, last_step: bool = False) -> bool:
-        """Leave it to one group, after a committed step."""
+        """Save a checkpoint from only one group, after a committed step."""
         return self.manager.is_checkpoint_group() and super().save_checkpoint(last_step=last_step)
 
 
 class Trainer(trainer.Trainer):
-    """Takes the samples of each step from ftkit, which hands out each once, whoever comes and goes."""
+    """A trainer that gets its samples from ftkit, which uses each sample once as groups join and leave."""
 
     engine_cls = Engine
 
@@ -97,18 +99,18 @@ class Trainer(trainer.Trainer):
         self.dataloader.join(manager, self.gradient_accumulation_steps * self.num_pp_microbatches)
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """Heal first, which may set the number of the step."""
+        """Run a training step. Recover state from peers first, because that may change the step number."""
         self.engine.manager.start_step()
-        with suppress(StepLost):  # its samples come again
+        with suppress(StepLost):  # The samples of a lost step are assigned again.
             super().train_step(data_iterator)
 
 
 class Text(BaseDataLoader):
-    """Bytes of text that every machine has."""
+    """A data loader over bytes of text from the Python standard library."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseDataLoader.Config):
-        """Nothing to choose."""
+        """The loader's configuration, which has no options."""
 
     def __init__(self, config: Config, **sizes: Any) -> None:
         self.context = sizes["max_context_length"]
@@ -116,7 +118,7 @@ class Text(BaseDataLoader):
         self.place = {"group_rank": sizes["dp_rank"], "group_world_size": sizes["dp_world_size"]}
 
     def join(self, manager: ftkit.Manager, micro_batches: int) -> None:
-        """Draw so many in each step."""
+        """Create the ftkit data loader, which draws `micro_batches` micro-batches per step."""
         windows = Windows(read_text(4_000_000), self.context)
         self.manager = manager
         self.loader = ftkit.DataLoader(manager, windows, self.rows * micro_batches, **self.place)
@@ -135,21 +137,21 @@ class Text(BaseDataLoader):
                 )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return how far the job is, for torchtitan's checkpoints: as one value, since its shape varies."""
+        """Return the job's progress for torchtitan's checkpoints, as one string since its shape varies."""
         return {"job": json.dumps([self.manager.state_dict(), self.loader.state_dict()])}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Go on from there."""
+        """Restore the job's progress from a checkpoint."""
         for part, state in zip((self.manager, self.loader), json.loads(state_dict["job"]), strict=True):
             part.load_state_dict(state)
 
 
 class PlainAttention(InnerAttention):
-    """Causal attention within pieces of one length; torchtitan's own kinds train on GPUs only."""
+    """Causal attention over fixed-length sequences. torchtitan's own attention trains only on GPUs."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(InnerAttention.Config):
-        """That length."""
+        """The attention's configuration, which holds the sequence length."""
 
         context: int
 
@@ -157,8 +159,8 @@ class PlainAttention(InnerAttention):
         super().__init__()
         self.context = config.context
 
-    def forward(self, q_THK: Any, k_THK: Any, v_THV: Any, **_: Any) -> Any:  # noqa: N803  # sharded by name
-        """Take tokens, heads and widths."""
+    def forward(self, q_THK: Any, k_THK: Any, v_THV: Any, **_: Any) -> Any:  # noqa: N803  # names set sharding
+        """Apply attention to tensors of shape (tokens, heads, head size)."""
         pieces = (x.unflatten(0, (-1, self.context)).transpose(1, 2) for x in (q_THK, k_THK, v_THV))
         seen = scaled_dot_product_attention(*pieces, is_causal=True, enable_gqa=True)
         return seen.transpose(1, 2).flatten(0, 1)
@@ -186,20 +188,20 @@ def recipe(args: argparse.Namespace) -> trainer.Trainer.Config:
 
 
 def main() -> None:
-    """Train; the end says whether all groups hold the same weights."""
+    """Train the model, then print a weight hash to compare between groups."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
-    add("--steps", type=int, default=100, help="train until so many steps are committed (default: 100)")
+    add("--steps", type=int, default=100, help="train until this many steps are committed (default: 100)")
     add("--batch-size", type=int, default=4, help="samples per rank and micro-batch (default: 4)")
-    add("--context", type=int, default=128, help="tokens, here bytes, that the model sees (default: 128)")
+    add("--context", type=int, default=128, help="context length in tokens (bytes) (default: 128)")
     add("--tensor-parallel", type=int, default=1, help="ranks that split each layer (default: 1)")
-    add("--pipeline-parallel", type=int, default=1, help="ranks that take layers in turn (default: 1)")
-    add("--checkpoint", metavar="DIR", help="save there every 10 steps, and resume from there")
+    add("--pipeline-parallel", type=int, default=1, help="number of pipeline stages (default: 1)")
+    add("--checkpoint", metavar="DIR", help="save to DIR every 10 steps, and resume from it")
     init_logger()
     with closing(Trainer(recipe(parser.parse_args()))) as titan, ftkit.Manager() as manager:
         for module in (module for part in titan.engine.model_parts for module in part.modules()):
             if isinstance(module, FSDPModule):
-                module.set_force_sum_reduction_for_comms(True)  # gloo does not scale what it sums
+                module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale values during a reduction.
         titan.join(manager)
         titan.train()
         shards = (p.detach().to_local().cpu().numpy().tobytes() for p in titan.engine.optim.parameters)

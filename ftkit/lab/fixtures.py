@@ -1,10 +1,10 @@
-"""Fixtures for pytest with which a project breaks its own training script.
+"""Pytest fixtures that let a project test its own training script under faults.
 
-In `conftest.py`:
+Enable them in `conftest.py`:
 
     pytest_plugins = ["ftkit.lab.fixtures"]
 
-Everything that a fixture starts ends with the test. An example is in docs/chaos.md.
+Everything that a fixture starts is stopped when the test ends. See docs/chaos.md for an example.
 """
 
 from __future__ import annotations
@@ -29,29 +29,29 @@ from ftkit.lab.job import Launch
 
 @dataclass
 class LaunchedJob:
-    """A training script under `ftkit launch`, and what may be done to it."""
+    """A training script that runs under `ftkit launch`, with methods to inject faults into it."""
 
     launch: Launch
     live: Live
     log: Path
-    """Where the output of launch and of all trainers goes."""
+    """The file that receives the output of the launcher and of all trainers."""
     name: str
-    """What `ftkit drain` and the others know it by (`--job`)."""
+    """The job name to pass as `--job` to `ftkit drain` and the other commands."""
 
     def wait(self, condition: Callable[[Roster], bool], what: str, timeout_s: float = 60.0) -> Roster:
-        """Wait until the job is as wanted, and return how it is; faults that are due are taken back.
+        """Wait until the job's roster meets a condition and return it, undoing expired faults meanwhile.
 
-        An AssertionError tells of a job that did not come so far, and the end of its output why.
+        If the condition is not met, an AssertionError with the end of the job's output is raised.
         """
         deadline = time.monotonic() + timeout_s
         while not condition(roster := self.live.look()):
             if time.monotonic() > deadline or self.launch.exit_code is not None:
-                raise AssertionError(f"waited in vain for {what}\n{self.launch.last_words(30)}")
+                raise AssertionError(f"gave up waiting for {what}\n{self.launch.last_words(30)}")
             time.sleep(LOOK_S)
         return roster
 
     def wait_training(self, *names: str, after: int = 0, timeout_s: float = 60.0) -> int:
-        """Wait until exactly these groups form a quorum, one later than `after`; return its number."""
+        """Wait until exactly these groups form a quorum with an id above `after`, and return that id."""
 
         roster = self.wait(
             lambda roster: roster.epoch.id > after and roster.training == set(names),
@@ -61,7 +61,7 @@ class LaunchedJob:
         return roster.epoch.id
 
     def strike(self, kind: str, replica_id: str = "", *, lasting: float = 0.0) -> str:
-        """Do to a group, at once, what `ftkit chaos` would do; return it in words."""
+        """Inject a fault of `ftkit chaos` into a group immediately, and return a description of it."""
         names = [target.replica_id for target in self.live.look().targets]
         victim = names.index(replica_id) if replica_id else -1
         return self.live.strike(Fault(at=0.0, kind=kind, victim=victim, lasting=lasting))
@@ -69,28 +69,28 @@ class LaunchedJob:
 
 @pytest.fixture
 def chaos_etcd(tmp_path: Path) -> Iterator[EtcdServer]:
-    """An etcd of the test's own: `kill`, `stop`, `freeze`, `thaw`, `wipe`, `start`."""
+    """Provide a private etcd server with the methods `kill`, `stop`, `freeze`, `thaw`, `wipe` and `start`."""
     with EtcdServer(data_dir=tmp_path / "chaos-etcd") as server:
         yield server
 
 
 @pytest.fixture
 def chaos_etcd_cluster(tmp_path: Path) -> Iterator[EtcdCluster]:
-    """Three etcd servers that form a cluster; each of them may be treated badly."""
+    """Provide a cluster of three etcd servers, each of which can be made to fail."""
     with EtcdCluster(tmp_path / "chaos-etcds") as cluster:
         yield cluster
 
 
 @pytest.fixture
 def chaos_proxy() -> Iterator[Callable[..., Proxy]]:
-    """Make proxies: `chaos_proxy(target, seed=0)`, see `ftkit.lab.faults.proxy`."""
+    """Provide a factory for proxies: `chaos_proxy(target, seed=0)`. See `ftkit.lab.faults.proxy`."""
     with contextlib.ExitStack() as stack:
         yield lambda target, **settings: stack.enter_context(Proxy(target, **settings))
 
 
 @pytest.fixture
 def chaos_machines() -> Iterator[Callable[..., netns.Machines]]:
-    """Make machines with a network that can be parted; skips where there are no rights for it."""
+    """Provide a factory for simulated hosts that can be partitioned. Skip the test if that is unavailable."""
     why_not = netns.missing()
     if why_not:
         pytest.skip(why_not)
@@ -100,10 +100,11 @@ def chaos_machines() -> Iterator[Callable[..., netns.Machines]]:
 
 @pytest.fixture
 def chaos_job(tmp_path: Path, chaos_etcd: EtcdServer) -> Iterator[Callable[..., LaunchedJob]]:
-    """Run a training script: `chaos_job("train.py", "--lr", 0.1, groups=3, lease_ttl=2)`.
+    """Provide a function that runs a script: `chaos_job("train.py", "--lr", 0.1, groups=3, lease_ttl=2)`.
 
-    `groups` replica groups named trainer-0, trainer-1 …; `etcd` (default: that of `chaos_etcd`) is the URL
-    that they are given; all other keywords are settings of ftkit. A group that fails is started again.
+    It starts `groups` replica groups named trainer-0, trainer-1 and so on. `etcd` is the URL that they
+    connect to (default: the `chaos_etcd` server). All other keywords are ftkit settings. A group that fails
+    is restarted.
     """
     with contextlib.ExitStack() as stack:
 
@@ -116,7 +117,7 @@ def chaos_job(tmp_path: Path, chaos_etcd: EtcdServer) -> Iterator[Callable[..., 
             client = stack.enter_context(Etcd(EtcdSettings(endpoints=(chaos_etcd.url,), timeout_s=3.0)))
             launch = stack.enter_context(Launch(command, log=log, settings=settings))
             made = LaunchedJob(launch, Live(client, job), log, job)
-            # Before the launch is ended: nobody may stay frozen.
+            # This runs before the launcher is stopped, so that no process stays frozen.
             stack.callback(made.live.lasting.take_back, all=True)
             return made
 

@@ -1,6 +1,7 @@
-"""Put the lines of all journals together: who trains, in which quorum and step, and which steps count.
+"""Combine the lines of all journals into a history of processes, quorums and committed steps.
 
-Pure: lines go in, in pieces if need be, and answers come out. The oracle says whether they are right.
+The history only accumulates lines, incrementally if needed, and answers queries. The checks in `oracle/`
+decide whether it is correct. A "life" is the lifetime of one process.
 """
 
 from __future__ import annotations
@@ -22,51 +23,51 @@ class Life:
     pid: int
     since: float = 0.0
     until: float = 0.0
-    """When it was first and last heard of."""
+    """The times of the first and the last journal line of this process."""
     lines: list[Line] = field(default_factory=list)
     commits: list[Line] = field(default_factory=list)
-    """The steps that it saw committed, in their order."""
+    """The steps that this process saw committed, in order."""
 
     @property
     def name(self) -> str:
-        """Who it is, for a report."""
+        """The replica, rank and pid of this process, formatted for a report."""
         rank = f"/{self.rank}" if self.rank else ""
         return f"{self.replica}{rank} (pid {self.pid})"
 
     @property
     def end(self) -> Line | None:
-        """Its last word, if it came to one."""
+        """The `end` line of this process, or None if it did not write one."""
         return next((line for line in reversed(self.lines) if line.type == "end"), None)
 
     @property
     def checkpoint(self) -> Version | None:
-        """The version of the checkpoint that it began with, if any.
+        """The version of the checkpoint that this process resumed from, or None.
 
-        A `start` that names none is taken to have had the state that the first step went on from, unless that
-        was received from others.
+        If the `start` line has no version, the process is assumed to have started with the state before its
+        first committed step, unless it received that state from other replicas.
         """
         if self.lines[0].version:
             return self.lines[0].state if self.lines[0].state.step > 0 else None
-        told = (line for line in self.lines if line.committed or line.kind in ("healed", "settled"))
-        first = next(told, None)
+        advances = (line for line in self.lines if line.committed or line.kind in ("healed", "settled"))
+        first = next(advances, None)
         if first is None or first.kind or first.step <= 1:
             return None
         return Version(first.epoch - 1, first.step - 1)
 
 
 class History:
-    """All that the journals have told so far."""
+    """The contents of all journals that have been read so far."""
 
     def __init__(self, lines: Iterable[Line] = ()) -> None:
         self.lives: list[Life] = []
         self.faults: list[Line] = []
-        """What was done to the job, in the order of time."""
+        """The injected faults, in chronological order."""
         self.cuts: list[Line] = []
-        """What cannot be read."""
+        """The lines that could not be parsed."""
         self.over = False
-        """Whoever ran the job says that it has ended: nobody runs any more."""
+        """Whether the program that ran the job has logged that all processes have exited."""
         self.trains_locally = False
-        """Whether steps are the rounds of local training, with inner steps between them."""
+        """Whether each committed step is a round of local training, with inner steps in between."""
         self.num_lines = 0
         self.files: set[str] = set()
         self._of: dict[tuple[str, int], list[Life]] = {}
@@ -76,7 +77,7 @@ class History:
             self.absorb(line)
 
     def absorb(self, line: Line) -> None:
-        """Take in one line; a process begins with its `start`."""
+        """Add one line to the history. A `start` line begins a new process."""
         self.files.add(line.file)
         if line.type in (TORN, UNREADABLE):
             self.cuts.append(line)
@@ -100,25 +101,25 @@ class History:
             life.commits.append(line)
             self._last[line.replica, line.rank] = line
 
-    # -- who trains ------------------------------------------------------------------------------------
+    # -- participants ----------------------------------------------------------------------------------
 
     @property
     def replicas(self) -> tuple[str, ...]:
-        """The names of all replica groups that were heard of."""
+        """The names of all replica groups that appear in the journals."""
         return tuple(sorted({life.replica for life in self.lives}))
 
     def newest_life(self, replica: str) -> Life | None:
-        """Return the process that runs under this name, as far as is known."""
+        """Return the most recent rank 0 process of a replica group, or None if there is none."""
         lives = self._of.get((replica, 0))
         return lives[-1] if lives else None
 
     def lines(self, replica: str, *types: str) -> Iterator[Line]:
-        """Return what the first rank of a replica group has told, process after process."""
+        """Yield the lines of the given types that rank 0 of a replica group logged, across restarts."""
         for life in self._of.get((replica, 0), ()):
             yield from (line for line in life.lines if line.type in types)
 
     def commits(self, replica: str) -> list[Line]:
-        """Return the steps that a replica group saw committed, in their order."""
+        """Return the steps that a replica group saw committed, in order."""
         return [line for life in self._of.get((replica, 0), ()) for line in life.commits]
 
     def last_commit(self, replica: str) -> Line | None:
@@ -126,15 +127,15 @@ class History:
         return self._last.get((replica, 0))
 
     def last_commits(self, replica: str) -> list[Line | None]:
-        """Return the same for each rank that was heard of."""
+        """Return the newest committed step of each known rank of a replica group."""
         return [self._last.get(key) for key in self._of if key[0] == replica] or [None]
 
     def newest(self) -> Line | None:
-        """Return the newest committed step of all: later quorums beat more steps."""
+        """Return the newest committed step of the job, comparing quorum ids first and step numbers second."""
         return max(self._last.values(), key=lambda line: (line.epoch, line.step), default=None)
 
     def together(self, replicas: Iterable[str], after_quorum: int = 0) -> bool:
-        """Say whether these are the members of one quorum, a later one than given, and each has committed."""
+        """Return True if exactly these replicas have all committed in one quorum after `after_quorum`."""
         names = tuple(sorted(replicas))
         last = [step for name in names for step in self.last_commits(name)]
         quorums = {step.epoch if step is not None and step.members == names else 0 for step in last}
@@ -142,16 +143,17 @@ class History:
 
     @property
     def commits_of_all(self) -> list[Line]:
-        """What each process saw committed."""
+        """The committed steps of all processes."""
         return [line for life in self.lives for line in life.commits]
 
-    # -- what counts -----------------------------------------------------------------------------------
+    # -- lineage ---- -----------------------------------------------------------------------------------
 
     def lineage(self) -> list[Line]:
-        """Return the committed steps that count, one line for each step number.
+        """Return the committed steps that the final state descends from, with one line per step number.
 
-        A quorum goes on from the state that lived on. What earlier ones had committed beyond it died with its
-        holders: a step before the others heard of it, or many, when a job was resumed from a checkpoint.
+        A quorum continues from the state that survived. Anything that earlier quorums committed beyond that
+        state was lost with the replicas that held it: one step, if they died before the others learned of the
+        commit, or many steps, if the job resumed from a checkpoint.
         """
         found: list[Line] = []
         for line in sorted(self.commits_of_all, key=lambda line: (line.epoch, line.step)):
@@ -163,5 +165,5 @@ class History:
 
 
 def read(folder: Path) -> History:
-    """Read the journals of a run that has ended."""
+    """Read the journals of a finished run into a history."""
     return History(Tail(folder).poll(ended=True))

@@ -1,7 +1,7 @@
-"""A job of one's own on this machine: an etcd, replica groups under `ftkit launch`, and what they tell.
+"""Run a private job on this host: an etcd, replica groups under `ftkit launch`, and their journals.
 
-The demo, the chaos and the benchmarks of recoveries stand on it. It can strike its trainers; whom and when is
-the caller's.
+The demo, the chaos runs and the recovery benchmarks build on this module. It can inject faults into its
+trainers; the caller decides which group to target and when.
 """
 
 from __future__ import annotations
@@ -34,38 +34,38 @@ if TYPE_CHECKING:
 
 JOB = "lab"
 FRESH_S = 2.0
-"""Who is well has committed within this time."""
+"""The number of seconds within which a group must have committed a step to count as healthy."""
 END_S = 40.0
 PATIENCE_S = 90.0
-"""In which a group starts, joins and trains, on a machine that may be busy."""
+"""The number of seconds that a group may take to start, join and train, allowing for a busy host."""
 SCRIPT = "train_lm.py"
 
 
 def find_script() -> Path:
-    """Return the training script: next to the package in a clone, or where the package installs its data."""
+    """Return the path of the training script, either in a clone or among the package's installed data."""
     clone = Path(__file__).resolve().parents[2] / "scripts" / SCRIPT
     installed = Path(sysconfig.get_path("data")) / "share" / "ftkit" / SCRIPT
     for path in (clone, installed):
         if path.is_file():
             return path
     raise ConfigError(
-        f"the job trains with {SCRIPT}, which is neither at {clone} nor at {installed}: "
+        f"the training script {SCRIPT} was not found at {clone} or at {installed}; "
         "run this from a clone of the repository"
     )
 
 
 def environment(settings: Mapping[str, object]) -> dict[str, str]:
-    """Return this process's environment with these settings in place of the user's own."""
+    """Return this process's environment with the user's ftkit and etcdctl settings replaced by these."""
     clean = {k: v for k, v in child_environment().items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
     return {**clean, **as_variables(settings)}
 
 
 class Launch:
-    """A running `ftkit launch`; a context manager that ends it.
+    """A running `ftkit launch` process, and a context manager that stops it.
 
-    It dies with this process and leaves none of its own behind (see `ftkit.launcher`). It has the settings
-    that it is given and none of the user's own, which are those of another job. `wrap` is a command that runs
-    the one that follows it, elsewhere.
+    The launcher dies with this process and leaves no children behind (see `ftkit.launcher`). It receives only
+    the given settings, because the user's own settings belong to a different job. `wrap` is a command prefix
+    that runs the launcher elsewhere, such as in a network namespace.
     """
 
     def __init__(
@@ -79,7 +79,8 @@ class Launch:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                start_new_session=True,  # Ctrl-C is for this process, which then ends the launch in order
+                # Ctrl-C must reach only this process, which then stops the launcher gracefully.
+                start_new_session=True,
                 preexec_fn=die_with_parent(),
             )
 
@@ -87,34 +88,34 @@ class Launch:
         return self
 
     def __exit__(self, *error: object) -> None:
-        """End it, by force in the end; its guardian then cleans up."""
+        """Stop the launcher, with SIGKILL as a last resort; its process reaper then cleans up."""
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
             if self._process.poll() is not None:
                 break
-            self._process.send_signal(number)  # launch takes a second SIGTERM for: at once
+            self._process.send_signal(number)  # A second SIGTERM makes the launcher exit immediately.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(END_S / 4)
 
     def ask_to_end(self) -> None:
-        """Let all groups leave at a step boundary."""
+        """Ask all groups to leave at the next step boundary."""
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGTERM)
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code once it has ended."""
+        """The exit code of the launcher, or None while it is running."""
         return self._process.poll()
 
     def wait(self, limit_s: float) -> None:
-        """Wait until it has ended in order, or raise FtkitError: it has failed, or is not done by then."""
+        """Wait for the launcher to exit successfully. Raise FtkitError if it fails or exceeds `limit_s`."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(limit_s)
         if self.exit_code != 0:
-            how = "is not done" if self.exit_code is None else f"ended with {self.exit_code}"
-            raise FtkitError(f"what was launched {how} after at most {limit_s:g} s: {self.last_words()}")
+            how = "did not finish" if self.exit_code is None else f"exited with code {self.exit_code}"
+            raise FtkitError(f"ftkit launch {how} within {limit_s:g} s: {self.last_words()}")
 
     def last_words(self, lines: int = 15) -> str:
-        """Return the end of its output."""
+        """Return the last lines of the launcher's output."""
         with contextlib.suppress(OSError):
             return "\n".join(self._log.read_text(errors="replace").splitlines()[-lines:])
         return ""
@@ -122,37 +123,37 @@ class Launch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """What a job consists of."""
+    """The configuration of a local job."""
 
     folder: Path
-    """Where its journals and logs go."""
+    """The folder for the job's journals and logs."""
     script: tuple[object, ...]
-    """What each rank runs, a Python file and its arguments; it appends to a journal of the job."""
+    """The Python file and arguments that each rank runs. The script must append to a journal of the job."""
     takes_orders: bool = True
-    """Whether it can be told to fail inside a step; without, a broken script ends before torch is loaded."""
+    """Whether faults can be injected inside a step. If not, a broken script fails before torch is loaded."""
     groups: int = 3
     ranks: int | tuple[int, ...] = 1
-    """Of each replica group; or of the first, the second and so on."""
+    """The number of ranks of every replica group, or a tuple with one number per group."""
     min_replicas: int = 1
     max_restarts: int = -1
     restart_delay_s: float = 0.2
     lease_ttl: int = 2
     settings: Mapping[str, object] = field(default_factory=dict)
-    """More of ftkit's."""
+    """Additional ftkit settings."""
     etcd_servers: int = 1
     etcd_auth: bool = False
     look_s: float = LOOK_S
-    """How often `wait` reads the journals, which takes a processor from the trainers."""
+    """The seconds between two polls of the journals in `wait`. Polling takes CPU time from the trainers."""
 
 
 class LocalJob:
-    """The etcd and the groups, and what their journals tell; a context manager that ends them.
+    """An etcd, replica groups and their journals, and a context manager that stops all processes.
 
-    Each group is a launch of its own, as on a machine of its own.
+    Each group has its own launcher, as it would on its own host.
     """
 
     def __init__(self, setup: Setup) -> None:
-        """Start nothing yet; the folder is the run's own."""
+        """Prepare the job without starting anything. The folder must not be shared with another run."""
         self.setup = setup
         self.names = tuple(f"trainer-{i}" for i in range(setup.groups))
         self.journal, self.logs = setup.folder / "journal", setup.folder / "logs"
@@ -160,20 +161,20 @@ class LocalJob:
             folder.mkdir(parents=True, exist_ok=True)
         self.orders = Orders(setup.folder / "orders")
         self.waiting: set[str] = set()
-        """The groups that have not carried their order out."""
+        """The groups that have a pending fault order (see `ftkit.lab.faults.orders`)."""
         self.history = History()
         self.lasting = Lasting()
         self.trouble = ""
-        """What went wrong that is no broken promise: a group ended, or did not come back in time."""
+        """A failure other than a violated guarantee, such as a group that exited or did not rejoin."""
         self.etcd = Servers(setup.folder / "etcd", JOB, num=setup.etcd_servers, auth=setup.etcd_auth)
         self._tail = Tail(self.journal)
         self._faults = self.journal / "chaos.jsonl"
         self.launches: dict[str, Launch] = {}
-        """Of each group. One that ends with an error is trouble."""
+        """The launcher of each group. If a launcher exits with an error, `trouble` is set."""
         self._num_launched = 0
         self._ending = False
         self._ends = contextlib.ExitStack()
-        """What is to be done when all groups have ended."""
+        """The cleanup to run after all groups have exited."""
 
     def __enter__(self) -> Self:
         return self
@@ -181,7 +182,7 @@ class LocalJob:
     def __exit__(self, *error: object) -> None:
         self.end()
 
-    # -- what runs -----------------------------------------------------------------------------------
+    # -- processes -----------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start etcd and all groups."""
@@ -190,12 +191,12 @@ class LocalJob:
             self.launch(name, self.etcd.urls)
 
     def start_etcd(self) -> None:
-        """Start etcd; it ends after the groups."""
+        """Start etcd, which is stopped after the groups have exited."""
         self._ends.callback(self.etcd.stop)
         self.etcd.start()
 
     def launch(self, name: str, etcd: Sequence[str], *, wrap: Sequence[str] = (), **settings: object) -> None:
-        """Start a group that looks for etcd at these URLs."""
+        """Start a group that connects to etcd at the given URLs."""
         setup, index = self.setup, self.names.index(name)
         ranks = setup.ranks if isinstance(setup.ranks, int) else setup.ranks[index]
         words = ["--groups", 1, "--first-index", index, "--nproc-per-group", ranks]
@@ -214,8 +215,9 @@ class LocalJob:
         self.launches[name] = Launch(words, log=log, settings=settings, wrap=wrap)
 
     def look(self) -> list[Line]:
-        """Take in what the journals tell, take back faults that are due; return the new lines."""
-        self.waiting = self.orders.waiting()  # who is not in it any more has told of the fault
+        """Read the journals, undo expired faults, restart groups that left, and return the new lines."""
+        # Read this first: a group that is no longer waiting has already logged its fault.
+        self.waiting = self.orders.waiting()
         lines = self._tail.poll(ended=self._ending and not self._running())
         for line in lines:
             self.history.absorb(line)
@@ -223,22 +225,22 @@ class LocalJob:
         for name, launch in [] if self._ending else [*self.launches.items()]:
             code = launch.exit_code
             if code:
-                self.trouble = self.trouble or f"{name} ended with {code}: {launch.last_words()}"
+                self.trouble = self.trouble or f"{name} exited with code {code}: {launch.last_words()}"
             elif code == 0:
                 self.start_again(name)
         return lines
 
     def start_again(self, name: str) -> None:
-        """Start a group that has left in order: it comes back as a new one."""
+        """Restart a group that exited gracefully. It rejoins as a new member."""
         self.launch(name, self.etcd.urls)
 
     def together(self) -> bool:
-        """Say whether all groups commit in one quorum, each after what was last done to it."""
+        """Return True if all groups commit in one quorum and each has committed since its last fault."""
         busy = self.lasting or self.waiting
         return not busy and self.history.together(self.names) and self.fit() == set(self.names)
 
     def fit(self) -> set[str]:
-        """Return the groups that have committed of late, and after what was done to them."""
+        """Return the groups that have committed recently, and since the last fault that affected them."""
         found, fresh = set(), max(self.lasting.over_at, time.monotonic() - FRESH_S)
         for name in self.names:
             since = max([fresh, *(f.monotonic for f in self.history.faults if f.replica in (name, ""))])
@@ -247,7 +249,7 @@ class LocalJob:
         return found
 
     def wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until a condition holds; False when it does not, or when the job is in trouble."""
+        """Wait until a condition holds. Return False on timeout or if `trouble` is set."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             self.look()
@@ -257,37 +259,38 @@ class LocalJob:
         return True
 
     def wait_for(self, condition: Callable[[], bool], what: str, limit_s: float = PATIENCE_S) -> None:
-        """Wait until a condition holds, or raise FtkitError: it does not, or the job is in trouble."""
+        """Wait until a condition holds. Raise FtkitError on timeout or if `trouble` is set."""
         if not self.wait(condition, limit_s):
-            raise FtkitError(self.trouble or f"waited {limit_s:g} s in vain for {what}")
+            raise FtkitError(self.trouble or f"timed out after {limit_s:g} s waiting for {what}")
 
     def gather(self, patience_s: float) -> None:
-        """Wait until all groups train together; else the job is in trouble."""
+        """Wait until all groups train together, and set `trouble` on timeout."""
         if not self.wait(self.together, patience_s) and not self.trouble:
             self.trouble = f"{', '.join(self.names)} did not train together within {patience_s:g} s"
 
-    # -- harm, and the end -----------------------------------------------------------------------------
+    # -- faults and shutdown ---------------------------------------------------------------------------
 
     def note(self, type: str, **content: object) -> None:
-        """Append a line to the journal of faults, for the oracle."""
+        """Append a line to the fault journal, which the history checker reads."""
         write(self._faults, type, **content)
 
     def victim(self, name: str) -> Victim:
-        """Return the processes of a group that has started, to be struck."""
+        """Return the processes of a group that has started, as a target for faults."""
         life = self.history.newest_life(name)
-        assert life is not None, "only those that have started are struck"
+        assert life is not None, "only a group that has started can be a victim"
         pid = life.pid
         return Victim(name, pid, self._faults, lambda: is_trainer(pid, name))
 
     def strike(self, fault: Fault) -> str:
-        """Do something to the processes of a group, and say what; what lasts is taken back later."""
+        """Inject a fault into a group and return a description. A lasting fault is undone later."""
         kind, name = fault.kind, self.names[fault.victim]
         undo = None
         if not TABLE[kind].phase:
             undo = self.victim(name).strike(kind, fault.chance)
         else:
             if kind in ("kill-in-meeting", "kill-joiner"):
-                self.victim(name).strike("kill", fault.chance)  # the order is for its successor
+                # The order below is for the restarted process.
+                self.victim(name).strike("kill", fault.chance)
             self.orders.give(name, order_for(fault))
             if kind in TAKES_TWO:
                 self.victim(self.names[(fault.victim + 1) % len(self.names)]).strike("kill")
@@ -298,7 +301,7 @@ class LocalJob:
         return any(launch.exit_code is None for launch in self.launches.values())
 
     def end(self) -> None:
-        """Ask all groups to leave, see that they do, and say that nobody runs any more."""
+        """Ask all groups to leave, wait until they have exited, and log that the job is over."""
         self._ending = True
         self.lasting.take_back(all=True)
         for launch in self.launches.values():
@@ -310,7 +313,7 @@ class LocalJob:
         for name, launch in self.launches.items():
             code = launch.exit_code
             if code != 0:
-                how = "did not end" if code is None else f"ended with {code}"
+                how = "did not exit" if code is None else f"exited with code {code}"
                 self.trouble = self.trouble or f"{name} {how}: {launch.last_words()}"
             with launch:
                 pass

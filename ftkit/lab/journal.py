@@ -1,8 +1,7 @@
-"""The journal of a run: JSON lines, one file per rank, and one of whoever does harm to the job.
+"""Write, read and follow the journals of a run: JSON lines, in one file per rank and one for faults.
 
-Here they are written, read and followed; nothing is judged. `scripts/train_lm.py` shows what a trainer tells.
-Unknown fields and types of lines are ignored. A trainer may be killed in the middle of a line, which is no
-corruption: the two are told apart.
+This module checks nothing. `scripts/train_lm.py` shows what a trainer logs. Unknown fields and line types are
+ignored. A trainer may be killed while it writes a line, so such a torn line is distinguished from corruption.
 """
 
 from __future__ import annotations
@@ -19,37 +18,37 @@ from ftkit.core.model import Version
 
 
 class DataPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a job has come in its stream of samples, as the data loader's state says."""
+    """A job's position in its stream of samples, taken from the data loader's state."""
 
     position: int = 0
     holes: tuple[tuple[int, int], ...] = ()
-    """Before `position`, and not trained on yet."""
+    """The ranges before `position` that have not been trained on yet."""
     length: int = 0
-    """Samples in the dataset; 0: not told."""
+    """The number of samples in the dataset, or 0 if it was not logged."""
     shuffle: bool = True
     seed: int = 0
 
 
 class Line(msgspec.Struct, kw_only=True):
-    """The union of what all lines say; which fields count follows from `type`."""
+    """One journal line, with the fields of all line types. `type` determines which fields are meaningful."""
 
     type: str
     file: str = ""
     number: int = 0
-    """Where it stands."""
+    """The line number within `file`."""
     monotonic: float = 0.0
-    """The clock that all processes of one machine share."""
+    """The time on the monotonic clock that all processes of one host share."""
     replica: str = ""
     rank: int = 0
-    """Inside of the replica group."""
+    """The rank within the replica group."""
     ranks: int = 0
-    """How many that has; 0: not told."""
+    """The number of ranks in the replica group, or 0 if it was not logged."""
     pid: int = 0
     epoch: int = 0
     step: int = 0
     committed: bool = False
     members: tuple[str, ...] = ()
-    """Those whose gradients are in the step."""
+    """The replica groups whose gradients contributed to the step."""
     loss: float = 0.0
     samples: tuple[int, ...] = ()
     version: str = ""
@@ -58,22 +57,22 @@ class Line(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
     learnt: float = 0.0
-    """Inner steps that the model holds, with local training."""
+    """With local training, the number of inner steps that the local model contains."""
     shared: float = 0.0
-    """Those that the global parameters hold."""
+    """With local training, the number of inner steps that the global parameters contain."""
     training: int = 0
-    """Samples in the training set."""
+    """The number of samples in the training set."""
     error: str = ""
     data: DataPlace | None = None
 
     @property
     def where(self) -> str:
-        """file:line."""
+        """The location of this line, as `file:line`."""
         return f"{self.file}:{self.number}"
 
     @property
     def state(self) -> Version:
-        """The version that a committed step, a hash or an end names; a broken state's quorum is negative."""
+        """The version of a committed step, hash or `end` line. An invalid state has a negative quorum id."""
         if not self.version:
             return Version(self.epoch, self.step)
         quorum, _, step = self.version.rpartition("-")
@@ -81,35 +80,35 @@ class Line(msgspec.Struct, kw_only=True):
 
 
 TOLD = frozenset({"start", "draw", "inner", "step", "event", "hash", "eval", "end"})
-"""Types of the lines that a trainer writes."""
+"""The types of the lines that a trainer writes."""
 HARM = frozenset({"fault", "over"})
-"""Types of the lines of whoever does harm: what was done, and that nobody runs any more."""
+"""The types of the lines that a fault injector writes: a fault, and the end of the job."""
 TORN, UNREADABLE = "torn", "unreadable"
-"""Types of what cannot be read: cut off by the end of its writer, or corrupt."""
+"""The types of unparsable lines: truncated because the writer died, or corrupt."""
 
 
 def _decode(text: bytes) -> Line:
     try:
         line = msgspec.json.decode(text, type=Line)
     except msgspec.DecodeError:
-        # Python's json writes a loss that is NaN, although that is no JSON.
+        # Python's json module writes NaN for a NaN loss, although that is not valid JSON.
         line = msgspec.convert(json.loads(text), Line)
-    _ = line.state  # raises ValueError when the version is none
+    _ = line.state  # This raises ValueError if the version is malformed.
     return line
 
 
 class Reader:
-    """Reads one file, in pieces as they come."""
+    """An incremental parser for one journal file."""
 
     def __init__(self, file: str) -> None:
         self._file = file
         self._number = 0
         self._last = Line(type="")
         self.offset = 0
-        """Bytes read so far."""
+        """The number of bytes read so far."""
 
     def read(self, texts: Iterable[bytes], *, ended: bool = False) -> list[Line]:
-        """Return what these texts tell; with `ended`, nobody will write behind them."""
+        """Parse raw lines and return the result. `ended` means that no more lines will be written."""
         found: list[Line] = []
         for text in texts:
             self._number += 1
@@ -130,22 +129,22 @@ class Reader:
         return found
 
     def _forgive(self) -> None:
-        """The last line is torn if it cannot be read: a successor starts behind it, or nobody does."""
+        """Mark an unparsable last line as torn, because its writer was restarted or the run has ended."""
         if self._last.type == UNREADABLE:
             self._last.type = TORN
 
 
 class Tail:
-    """Follows all files of a folder that end in `.jsonl`."""
+    """A reader that follows all `.jsonl` files in a folder."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._readers: dict[Path, Reader] = {}
 
     def poll(self, *, ended: bool = False) -> list[Line]:
-        """Return the lines that are new, by their times; those of one file stay in their order.
+        """Return the new lines, merged by time. Lines of the same file keep their order.
 
-        A line counts when it is whole; when all writers have `ended`, what is left is looked at as well.
+        Only complete lines are returned. If all writers have `ended`, an incomplete last line is parsed too.
         """
         files = []
         for path in sorted(self._folder.glob("*.jsonl")):
@@ -161,7 +160,7 @@ class Tail:
 
 
 def write(file: Path | None, type: str, **content: object) -> None:
-    """Append a line to a journal, if there is one; in one write: it is whole, or not there, after a kill."""
+    """Append a line to a journal, if one is given, in a single write so that a kill cannot truncate it."""
     line = {"type": type, "monotonic": time.monotonic(), **content}
     if file is not None:
         with file.open("ab", buffering=0) as journal:

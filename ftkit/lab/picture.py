@@ -1,6 +1,6 @@
-"""Draw a run as SVG: the steps that it commits per second, its loss, who takes part, and what was done to it.
+"""Draw a run as an SVG chart of committed steps per second, loss, participating replicas and faults.
 
-Pure: the history and the faults go in. The picture needs nothing to be looked at but a browser.
+These are pure functions of the history and the faults. The chart is self-contained and opens in any browser.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from ftkit.lab.journal import Line
 
 WIDTH, LEFT, RIGHT = 880, 84, 868
 PACE, LOSS, LANE = (48, 150), (170, 260), 24
-"""From where to where the two curves go; below them each replica has a lane."""
+"""The vertical ranges of the two curves, and the height of each replica's lane below them."""
 FLOOR = LOSS[1] + 10
 COLUMN_S = 0.5
-MOST_TOLD = 4
-"""Of more faults each is told when one points at its line."""
+MAX_LABELS = 4
+"""The maximum number of faults that get a label. With more faults, labels appear only on hover."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Colours:
-    """What things are drawn in; the background is the page's."""
+    """The colours of a chart. The background is transparent."""
 
     text: str
     pace: str
@@ -42,7 +42,7 @@ DARK = Colours(text="#9198a1", pace="#4493f8", replica="#2ea043", fault="#f85149
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A fault: when it struck, whom (empty: no replica), and what is to be said of it."""
+    """A fault to draw: its time, its victim (empty if it targets no replica) and its label."""
 
     at: float
     victim: str
@@ -50,9 +50,9 @@ class Mark:
 
 
 def paces(times: Sequence[float], num: int) -> list[float]:
-    """Return the steps per second in `num` equal parts of the time from the first step to the last.
+    """Return the steps per second in `num` equal intervals between the first step and the last.
 
-    A step counts over all the time since the one before it, so that a pause is seen for what it is.
+    Each step is spread over the whole time since the previous step, so that pauses are clearly visible.
     """
     edges = np.linspace(times[0], times[-1], num + 1)
     steps: list[float] = np.diff(np.interp(edges, times, range(len(times)))).tolist()
@@ -60,7 +60,7 @@ def paces(times: Sequence[float], num: int) -> list[float]:
 
 
 def presence(steps: Sequence[Line], replica: str) -> list[tuple[float, float]]:
-    """Return from when to when a replica took part in committed steps."""
+    """Return the time ranges in which a replica took part in committed steps."""
     spans: list[tuple[float, float]] = []
     for before, after in itertools.pairwise(steps):
         if replica in after.members:
@@ -70,31 +70,31 @@ def presence(steps: Sequence[Line], replica: str) -> list[tuple[float, float]]:
 
 
 def losses(history: History) -> list[tuple[float, float]]:
-    """Return when each step that counts was committed, and the mean loss of its replicas."""
-    told: dict[tuple[int, int], list[float]] = {}
+    """Return the commit time of each step in the lineage, with the mean loss over its replicas."""
+    logged: dict[tuple[int, int], list[float]] = {}
     for replica in history.replicas:
         for step in history.commits(replica):
-            told.setdefault((step.epoch, step.step), []).append(step.loss)
-    return [(step.monotonic, fmean(told[step.epoch, step.step])) for step in history.lineage()]
+            logged.setdefault((step.epoch, step.step), []).append(step.loss)
+    return [(step.monotonic, fmean(logged[step.epoch, step.step])) for step in history.lineage()]
 
 
 def evals(history: History) -> list[Line]:
-    """Return the last evaluation of each step, in their order."""
+    """Return the last evaluation of each step, in step order."""
     found = {line.step: line for replica in history.replicas for line in history.lines(replica, "eval")}
     return [found[step] for step in sorted(found)]
 
 
 def num_steps(line: Line) -> int:
-    """Return after how many steps of a replica something was: with local training a round has many."""
+    """Return the number of steps per replica up to a line. With local training, count the inner steps."""
     return round(line.shared) or line.step
 
 
 def as_svg(
     history: History, marks: Sequence[Mark], colours: Colours, beside: Sequence[tuple[int, float]] = ()
 ) -> str:
-    """Return the picture, from when all replicas trained together; empty if there are too few steps.
+    """Return the chart, starting when all replicas trained together, or "" if there are too few steps.
 
-    `beside`: steps, and the loss on held-out text after them, of plain data parallel training.
+    `beside` holds the (step, held-out loss) pairs of a plain data parallel baseline.
     """
     lineage = sorted(history.lineage(), key=lambda line: line.monotonic)
     together = max((len(line.members) for line in lineage), default=0)
@@ -150,15 +150,15 @@ def _pace(times: Sequence[float], num: int, colour: str, history: History) -> li
 def _loss(
     history: History, beside: Sequence[tuple[int, float]], x: Callable[[float], float], colours: Colours
 ) -> list[str]:
-    """Draw the loss: a line for training, dots for held-out text, crosses for that by data parallel."""
-    told = sorted((at, loss) for at, loss in losses(history) if math.isfinite(loss))
-    if not told:
+    """Draw the training loss as a line, the held-out loss as dots, and the baseline's as crosses."""
+    logged = sorted((at, loss) for at, loss in losses(history) if math.isfinite(loss))
+    if not logged:
         return []
-    means = itertools.accumulate((loss for _, loss in told), lambda mean, loss: 0.8 * mean + 0.2 * loss)
-    line = [(at, mean) for (at, _), mean in zip(told, means, strict=True)]
+    means = itertools.accumulate((loss for _, loss in logged), lambda mean, loss: 0.8 * mean + 0.2 * loss)
+    line = [(at, mean) for (at, _), mean in zip(logged, means, strict=True)]
     dots = [(found.monotonic, found.loss) for found in evals(history)]
     reached = {num_steps(step): step.monotonic for step in reversed(history.lineage())}
-    ends = [min((at for n, at in reached.items() if n >= num), default=told[-1][0]) for num, _ in beside]
+    ends = [min((at for n, at in reached.items() if n >= num), default=logged[-1][0]) for num, _ in beside]
     crosses = [(at, loss) for at, (_, loss) in zip(ends, beside, strict=True)]
     values = [loss for _, loss in (*line, *dots, *crosses)]
     (top, floor), low, high = LOSS, min(values), max(values)
@@ -181,14 +181,16 @@ def _loss(
 
 
 def _mark(mark: Mark, x: float, until: float, number: int, total: int, colour: str) -> str:
-    """Draw a line from above the pace down to the lane of the victim, and say what was done."""
-    side, anchor = (5, "start") if x < 0.7 * WIDTH else (-5, "end")  # where there is room for it
-    row = 13 + 17 * (number % 2)  # two rows, since texts of faults that are close would cover each other
+    """Draw a labelled vertical line for a fault, from the top of the chart to the victim's lane."""
+    # Put the label on the side that has room.
+    side, anchor = (5, "start") if x < 0.7 * WIDTH else (-5, "end")
+    # Alternate between two rows, so that the labels of nearby faults do not overlap.
+    row = 13 + 17 * (number % 2)
     line = (
         f'<line x1="{x}" x2="{x}" y1="{row - 10}" y2="{until}" stroke="{colour}" stroke-dasharray="3 3">'
         f"<title>{escape(mark.text)}</title></line>"
     )
-    if total > MOST_TOLD:
+    if total > MAX_LABELS:
         return line
     place = f'x="{x + side}" y="{row}" text-anchor="{anchor}"'
     return f'{line}<text {place} fill="{colour}">{escape(mark.text)}</text>'

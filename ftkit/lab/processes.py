@@ -1,7 +1,7 @@
-"""Find the processes of a replica group on this machine, and strike them without ever hitting another one.
+"""Find the processes of a replica group on this host, and signal them without hitting any other process.
 
-A pid is only a number: it may have gone to somebody else. Each signal goes through a pidfd, whose process has
-been looked at after that was opened.
+A pid may have been reused by an unrelated process. Each signal is therefore sent through a pidfd, and the
+identity of the process is verified after the pidfd has been opened.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ def children_of(pid: int) -> list[int]:
 
 
 def keepers_of(pid: int) -> list[int]:
-    """Return the keepers that a trainer has started and that live."""
+    """Return the pids of the running keepers that a trainer has started."""
     return [child for child in children_of(pid) if "ftkit.keeper" in _texts(child, "cmdline")]
 
 
 def ranks_of(pid: int) -> list[int]:
-    """Return the ranks of a trainer's replica group on this machine, in their order.
+    """Return the pids of all ranks of a trainer's replica group on this host, in rank order.
 
-    They are the children of one launcher that run under one name, as their environment tells.
+    The ranks are the children of the same launcher that have the same FTKIT_REPLICA_ID.
     """
     name, parent = variables_of(pid).get("FTKIT_REPLICA_ID"), parent_of(pid)
     if not name or not parent or parent == 1:
@@ -48,7 +48,7 @@ def ranks_of(pid: int) -> list[int]:
 
 
 def variables_of(pid: int) -> dict[str, str]:
-    """Return the environment that a process was started with; empty when it may not be read."""
+    """Return the environment that a process was started with, or an empty dict if it is unreadable."""
     return dict(text.partition("=")[::2] for text in _texts(pid, "environ") if "=" in text)
 
 
@@ -59,33 +59,33 @@ def _texts(pid: int, name: str) -> list[str]:
 
 
 def is_trainer(pid: int, replica_id: str) -> bool:
-    """Say whether a process runs under this name, as its environment tells."""
+    """Return True if the environment of a process has this replica id."""
     return variables_of(pid).get("FTKIT_REPLICA_ID") == replica_id
 
 
 @dataclass(frozen=True, slots=True)
 class Victim:
-    """The processes of one replica group on this machine."""
+    """The processes of one replica group on this host, as a target for faults."""
 
     name: str
     pid: int
-    """Of its trainer, of group rank 0."""
+    """The pid of the trainer with group rank 0."""
     journal: Path | None
     is_meant: Callable[[], bool]
-    """Proves that this is still the one."""
+    """A function that verifies that `pid` still belongs to this replica group."""
 
     def strike(self, kind: str, chance: float = 0.0) -> Undo | None:
-        """Send what the kind says to whom it says; return what takes it back, None when that cannot be.
+        """Send the signal of a fault kind to its targets. Return a function that undoes it, or None.
 
-        `chance`, below 1, chooses the rank where one of several is struck.
+        If the fault targets one of several ranks, `chance` (from 0 to below 1) selects the rank.
         """
         number, whom = TABLE[kind].act, TABLE[kind].whom
-        assert isinstance(number, signal.Signals), "a kind that strikes processes"
+        assert isinstance(number, signal.Signals), "this kind of fault must be a signal"
         opened: dict[int, int] = {}
         for pid in self._pids(whom, chance):
             with contextlib.suppress(OSError):
                 opened[pid] = open_pidfd(pid)
-        # Asked again, now that we hold them: a pid may have gone to another process in between.
+        # Look the pids up again now that the pidfds are open, because a pid may have been reused in between.
         struck = {pid: opened.pop(pid) for pid in self._pids(whom, chance) if pid in opened}
         for stranger in opened.values():
             os.close(stranger)
@@ -98,14 +98,15 @@ class Victim:
         ranks, keepers = ranks_of(self.pid), keepers_of(self.pid)
         if whom == "trainer":
             return ranks[int(chance * len(ranks)) :][:1]
-        # The keeper first: who of a lost machine could tell of it?
+        # Signal the keeper first, because the keeper of a lost host could not report the failure.
         return keepers if whom == "keeper" else [*keepers, *ranks]
 
     def _signal(self, number: signal.Signals, processes: Mapping[int, int]) -> None:
         for pid, descriptor in processes.items():
-            # Written before it is sent: who dies of it cannot be found without its cause.
+            # Log the fault before sending the signal, so that the journal never shows a death without its
+            # cause.
             write(self.journal, "fault", kind=number.name, replica=self.name, pid=pid)
-            with contextlib.suppress(ProcessLookupError):  # it has ended
+            with contextlib.suppress(ProcessLookupError):  # The process has already exited.
                 send_signal(descriptor, number)
             if number != signal.SIGSTOP:
                 os.close(descriptor)

@@ -40,5 +40,5 @@ def test_as_text_a_pause_is_a_gap_above_its_fault() -> None:
 def test_the_report_tells_cost_growth_and_goodput() -> None:
     text = as_text(result())
     assert "2.00 s  kill <1>" in text
-    assert "database of etcd: 20 KiB and then 40 KiB" in text
-    assert "goodput 80.0 %: 16 steps in 10 s, 2.0 a second before" in text
+    assert "etcd database size: 20 KiB and then 40 KiB" in text
+    assert "goodput 80.0 %: 16 steps in 10 s, 2.0 steps/s before the faults" in text

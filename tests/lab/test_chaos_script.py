@@ -72,7 +72,7 @@ def test_partitions_are_left_out_with_a_reason_where_there_can_be_none(
     done = chaos("--plan", "--seconds", 300)
     assert done.returncode == 0
     assert "part-" not in done.stdout
-    assert "left out: part-halves needs network namespaces: there is no `ip`" in done.stderr
+    assert "skipped: part-halves needs network namespaces: the `ip` command" in done.stderr
     refused = chaos("--faults", "part-data")
     assert refused.returncode == 2
     assert "part-data needs network namespaces" in refused.stderr

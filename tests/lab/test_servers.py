@@ -117,5 +117,5 @@ def test_what_cannot_be_done_is_refused_with_the_reason() -> None:
     assert "--etcd-auth" in impossible("etcd-expire-token", num=1, auth=False)
     assert "users" in impossible("etcd-wipe", num=1, auth=True)
     assert impossible("etcd-lose-one", num=3, auth=False) == impossible("etcd-kill", num=1, auth=True) == ""
-    with pytest.raises(ConfigError, match="one or three"):
+    with pytest.raises(ConfigError, match="must be 1 or 3"):
         Servers(Path(), "j", num=2)

@@ -1,9 +1,9 @@
-"""`ftkit bench local --link 100mbit --delay 50ms`: local training and data parallel over a slow link.
+"""`ftkit bench local --link 100mbit --delay 50ms`: compare local training with DDP on a slow link.
 
-Each group runs on a machine of its own, a network namespace, and all that machines tell each other travels
-over such links: averages and gradients, votes, etcd. Both trainings have the same model of ten million
-parameters, the same batches and the same optimizer. What data parallel has learnt after as many tokens does
-not depend on the link: one process finds that out with the samples of all groups.
+Each group runs on its own simulated host (a network namespace), and all traffic between hosts uses the slow
+link: averages, gradients, votes and etcd requests. Both methods use the same model of ten million parameters,
+the same batches and the same optimizer. The loss of data parallel training after a given number of tokens
+does not depend on the link, so a single process computes it from the samples of all groups.
 """
 
 from __future__ import annotations
@@ -24,15 +24,17 @@ from ftkit.lab.job import PATIENCE_S, LocalJob, Setup, find_script
 
 CONTEXT, BATCH = 64, 2
 MODEL = ("--width", 320, "--layers", 8, "--context", CONTEXT, "--lr", 1e-3, "--warmup", 50)
-"""Of `train_lm.py`: ten million parameters."""
+"""The `train_lm.py` arguments for a model of ten million parameters."""
 DDP_STEPS = 10
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Train for so many steps of each group, and as long by data parallel as its speed takes to be seen."""
+    """Train locally for `steps` steps per group, and data parallel just long enough to measure its speed."""
     groups, steps = args.groups, args.steps
     if not 2 <= args.sync_every <= steps:
-        raise ConfigError(f"--steps {steps}: must be at least --sync-every {args.sync_every}, and that 2")
+        raise ConfigError(
+            f"--steps {steps}: must be at least --sync-every {args.sync_every}, itself at least 2"
+        )
     why_not = missing()
     if why_not:
         raise ConfigError(f"--link needs network namespaces: {why_not}")
@@ -54,10 +56,10 @@ def measure(args: Namespace, progress: Progress) -> Row:
         job, step_s = _train(args, folder / "local", (*local, *each), _evals, 2.0 * steps)
         made, loss = _evals(job.history)[-1]
         progress(f"local training: {step_s:.3f} s per step; held-out loss {loss:.3f} after {made} steps")
-        told = train_in_step(job, made, model, groups * BATCH, limit_s=4.0 * steps)
-        if not told:
+        baseline = train_in_step(job, made, model, groups * BATCH, limit_s=4.0 * steps)
+        if not baseline:
             raise FtkitError(job.trouble)
-        ddp_loss = told[-1][1]
+        ddp_loss = baseline[-1][1]
         progress(f"data parallel: held-out loss {ddp_loss:.3f}")
     tokens = groups * BATCH * CONTEXT
     return {
@@ -77,7 +79,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _evals(history: History) -> list[tuple[int, float]]:
-    """Return (steps of each group, held-out loss), but not that of the first round, which deals samples."""
+    """Return (steps per group, held-out loss) pairs, except for the first round, which assigns samples."""
     lines = [line for name in history.replicas for line in history.lines(name, "eval")]
     return [(round(line.shared), line.loss) for line in lines if line.shared]
 
@@ -85,7 +87,7 @@ def _evals(history: History) -> list[tuple[int, float]]:
 def _train(
     args: Namespace, folder: Path, words: Sequence[object], until: Callable[[History], object], limit_s: float
 ) -> tuple[LocalJob, float]:
-    """Train over the link until that is so; return the job, and the median seconds per step of a group."""
+    """Train over the link until `until` holds. Return the job and a group's median seconds per step."""
     setup = Setup(
         folder=folder,
         script=(find_script(), "--steps", 10_000_000, "--log-jsonl", folder / "journal", *words),
@@ -97,7 +99,8 @@ def _train(
     with ChaosJob(setup, machines=True, bytes_per_s=args.link * 1e6 / 8, delay_s=args.delay / 1e3) as job:
         job.start()
         job.wait_for(lambda: bool(until(job.history)), f"training: {job.logs}", PATIENCE_S + limit_s)
-    commits = job.history.commits(job.names[0])[1:]  # before the first one torch loads and warms up
+    # Skip the first commit, which includes loading and warming up torch.
+    commits = job.history.commits(job.names[0])[1:]
     return job, median(
         [
             (after.monotonic - before.monotonic) / ((after.shared - before.shared) or 1.0)

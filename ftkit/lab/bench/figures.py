@@ -1,4 +1,4 @@
-"""What the benchmarks share: flags of their processes, figures as they tell them, and what others count."""
+"""Helpers that the benchmarks share: worker flags, result formatting, and etcd and kernel counters."""
 
 from __future__ import annotations
 
@@ -20,39 +20,39 @@ from ftkit.groups.sockets import borrow, open_sockets
 
 Row = dict[str, Any]
 Progress = Callable[[str], None]
-"""Tells whoever waits what is being done."""
+"""A callback that reports the progress of a benchmark to the user."""
 
 _BYTES_SENT = 200
-"""Where `tcpi_bytes_sent` stands in Linux's `struct tcp_info`, since 4.19."""
+"""The offset of `tcpi_bytes_sent` in Linux's `struct tcp_info` (since Linux 4.19)."""
 
 
 def write_flags(**flags: object) -> str:
-    """Write what a process of a benchmark is to know as one word of its command line."""
+    """Encode the settings of a benchmark worker as a single command-line argument."""
     return json.dumps(flags, default=str)
 
 
 def read_flags() -> Any:
-    """Return what this process was started with, as attributes."""
+    """Decode the settings that this worker was started with, and return them as attributes."""
     return SimpleNamespace(**json.loads(sys.argv[1]))
 
 
 def chosen(args: Namespace, *names: str) -> Row:
-    """Return flags of the command as they stand among the figures."""
+    """Return the named command-line arguments as a dict, to include them in the results."""
     return {name: getattr(args, name) for name in names}
 
 
 def median(values: Sequence[float]) -> float:
-    """Return the median, rounded for print."""
+    """Return the median, rounded for display."""
     return round(statistics.median(values), 4)
 
 
 def spread(values: Sequence[float]) -> list[float]:
-    """Return [median, least, greatest]."""
+    """Return the [median, minimum, maximum] of the values."""
     return [median(values), round(min(values), 4), round(max(values), 4)]
 
 
 def compare(plain: str, pairs_ms: Sequence[tuple[float, float]]) -> Row:
-    """Return what a step takes by `plain`, and by ftkit at the same time."""
+    """Summarize pairs of (baseline, ftkit) step times. `plain` is the name of the baseline."""
     extra, ratio = [kit - own for own, kit in pairs_ms], [kit / own for own, kit in pairs_ms]
     return {
         f"{plain}_p50_ms": median([own for own, _ in pairs_ms]),
@@ -65,7 +65,7 @@ def compare(plain: str, pairs_ms: Sequence[tuple[float, float]]) -> Row:
 
 
 def as_text(result: Row) -> str:
-    """Return figures for people, those of several things as a table; `each` is for programs alone."""
+    """Format results as text, with lists of rows as tables. The `each` rows are only for JSON output."""
     lines: list[str] = []
     for name, value in result.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
@@ -79,7 +79,7 @@ def as_text(result: Row) -> str:
 
 
 def etcd_requests(url: str) -> Counter[str]:
-    """Count the requests that an etcd has handled, by method; streams are not requests."""
+    """Count the requests that an etcd server has handled, by method. Streams are not counted."""
     with urllib.request.urlopen(f"{url}/metrics", timeout=5) as answer:
         text = answer.read().decode()
     counts = Counter[str]()
@@ -90,7 +90,7 @@ def etcd_requests(url: str) -> Counter[str]:
 
 
 def bytes_sent() -> int:
-    """Return what this process has sent over its open TCP connections, by the kernel's count."""
+    """Return the bytes that this process has sent over its open TCP connections, as the kernel counts."""
     total = 0
     for descriptor in {found.inode: found for found in open_sockets()}.values():
         connection = borrow(descriptor)
@@ -98,6 +98,6 @@ def bytes_sent() -> int:
             continue
         with connection:
             if connection.family != socket.AF_UNIX and connection.type == socket.SOCK_STREAM:
-                told = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_SENT + 8)
-                total += struct.unpack_from("Q", told, _BYTES_SENT)[0]
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_SENT + 8)
+                total += struct.unpack_from("Q", info, _BYTES_SENT)[0]
     return total

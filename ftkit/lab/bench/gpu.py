@@ -1,7 +1,8 @@
-"""`ftkit bench gpu`: whether ftkit works on the GPUs of this machine, and what it costs there.
+"""`ftkit bench gpu`: check that ftkit works on the GPUs of this host, and measure its overhead.
 
-For replicas of one rank (DDP) and of two (HSDP): the time of a step beside torch's own, a kill in the middle
-of a backward pass, and the heal of the one that comes back, from device to device. The same runs on CPUs.
+For replicas of one rank (DDP) and of two ranks (HSDP), it measures the step time against plain torch, the
+pause after a kill during a backward pass, and the device-to-device state transfer to the restarted replica.
+The same benchmark also runs on CPUs.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from ftkit.lab.bench.steady import run_workers
 from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
 
 RANKS = {"DDP": 1, "HSDP": 2}
-"""Of each replica group."""
+"""The number of ranks per replica group for each kind of parallelism."""
 
-NO_GPU = "torch sees no GPU here, so there is nothing to measure; `--device cpu` does the same over gloo"
+NO_GPU = "torch sees no GPU, so there is nothing to measure; `--device cpu` runs the benchmark over gloo"
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run all of it for one of `RANKS`, or for each; what fails is told in the `error` of its row."""
+    """Run the benchmark for one entry of `RANKS` or for all. A failure is reported in its row's `error`."""
     device, groups, steps = args.device, args.groups, args.steps
     if groups > 4 or steps < 2:
         raise ConfigError("ftkit bench gpu takes 2 to 4 --groups, and at least 2 --steps")
@@ -47,7 +48,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         flags |= {"width": 4096 if state_mib >= 256 else 512, "backend": "nccl" if gpus else "gloo"}
         with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as folder:
             try:
-                progress(f"{name}: torch alone")
+                progress(f"{name}: plain torch")
                 row["torch_ms"] = _torch_alone(flags, steps)
                 progress(f"{name}: ftkit, a kill in backward, and a heal")
                 row |= _with_ftkit(Path(folder), flags, steps)
@@ -57,27 +58,27 @@ def measure(args: Namespace, progress: Progress) -> Row:
         rows.append(row)
     note = ""
     if gpus and gpus < groups * max(RANKS[name] for name in models):
-        note = f"ranks share {gpus} GPUs: times say little, but whether it works"
+        note = f"ranks share {gpus} GPUs: this shows whether ftkit works, but the times mean little"
     return {**result, "rows": rows, "note": note}
 
 
 def _torch_alone(flags: dict[str, Any], steps: int) -> float:
-    """Return the milliseconds of a step where all ranks are one job of torch's."""
+    """Return the milliseconds per step when all ranks run as one plain torch job."""
     num = flags["groups"] * flags["ranks"]
-    [told] = run_workers("ftkit.lab.bench.trainer", 1, PATIENCE_S, num, how="torch", steps=steps, **flags)
-    return round(float(told["step_ms"]), 3)
+    [result] = run_workers("ftkit.lab.bench.trainer", 1, PATIENCE_S, num, how="torch", steps=steps, **flags)
+    return round(float(result["step_ms"]), 3)
 
 
 def _with_ftkit(folder: Path, flags: dict[str, Any], steps: int) -> Row:
     groups = flags["groups"]
-    told = write_flags(how="ftkit", journal=folder / "journal", state_mib=0, period_ms=0, **flags)
+    encoded = write_flags(how="ftkit", journal=folder / "journal", state_mib=0, period_ms=0, **flags)
     setup = Setup(
         folder=folder,
-        script=(TRAINER, told),
+        script=(TRAINER, encoded),
         groups=groups,
         ranks=flags["ranks"],
         lease_ttl=5,
-        restart_delay_s=1.0,  # the survivors go on alone first
+        restart_delay_s=1.0,  # Let the survivors train without the victim first.
     )
     with LocalJob(setup) as job:
         job.start()
@@ -87,7 +88,7 @@ def _with_ftkit(folder: Path, flags: dict[str, Any], steps: int) -> Row:
         result = trial(job, job.names[-1], "backward")
         heals = [line for line in job.history.lines(job.names[-1], "event") if line.kind == "healed"]
     if not heals:
-        raise FtkitError("the group that came back has received no state")
+        raise FtkitError("the restarted group received no state")
     heal = heals[-1]
     return {
         "step_ms": median([1e3 * (after - before) for before, after in itertools.pairwise(times)]),

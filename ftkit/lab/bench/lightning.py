@@ -1,6 +1,6 @@
-"""`ftkit bench lightning`: what a step costs with `FtkitStrategy`, beside Lightning's own DDP strategy.
+"""`ftkit bench lightning`: compare the step time of `FtkitStrategy` with Lightning's own DDP strategy.
 
-Every replica fits the same model with both in one process, in turn.
+Every replica fits the same model with both strategies alternately, in one process.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from ftkit.lab.bench.steady import run_workers
 
 
 def measure(args: Namespace, _: Progress) -> Row:
-    """Run the benchmark; times in milliseconds, medians over `pairs` pairs of fits and all replicas."""
+    """Run the benchmark. Times are medians in milliseconds over `pairs` pairs of fits and all replicas."""
     limit_s = 60 + args.pairs * (20 + args.steps * args.groups * 0.02)
     flags = chosen(args, "steps", "pairs")
-    told = run_workers("ftkit.lab.bench.lightning_worker", args.groups, limit_s, **flags)
-    found = [pair for pairs_of_one in told for pair in pairs_of_one]
+    results = run_workers("ftkit.lab.bench.lightning_worker", args.groups, limit_s, **flags)
+    found = [pair for pairs_of_one in results for pair in pairs_of_one]
     return {
         "bench": "lightning",
         "groups": args.groups,

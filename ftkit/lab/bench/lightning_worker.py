@@ -1,4 +1,4 @@
-"""One replica of `ftkit bench lightning`: fits with Lightning's own strategy and with ftkit's, in turn."""
+"""One replica of `ftkit bench lightning`, which alternates between Lightning's strategy and ftkit's."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from ftkit.lab.bench.figures import read_flags
 from ftkit.lightning import FtkitStrategy
 
 WARM = 20
-"""Steps at the start of a fit that are not measured."""
+"""The number of warm-up steps at the start of a fit, which are not measured."""
 
 
-class _Place(LightningEnvironment):  # type: ignore[misc]  # its package has no types that mypy could follow
-    """Tell Lightning which of the processes this one is, which somebody else has started."""
+class _Place(LightningEnvironment):  # type: ignore[misc]  # mypy cannot see Lightning's types
+    """A cluster environment that gives Lightning the rank of this externally started process."""
 
     creates_processes_externally = True
 
@@ -39,7 +39,7 @@ class _Place(LightningEnvironment):  # type: ignore[misc]  # its package has no 
 
 
 class _Model(lightning.LightningModule):  # type: ignore[misc]  # as above
-    """Some 100,000 parameters."""
+    """A model with about 100,000 parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class _Model(lightning.LightningModule):  # type: ignore[misc]  # as above
         layers = [layer for a, b in sizes for layer in (torch.nn.Linear(a, b), torch.nn.ReLU())]
         self.net = torch.nn.Sequential(*layers[:-1])
         self.ended: list[tuple[float, float]] = []
-        """When each batch was done, and how much processor time this process had used by then."""
+        """The wall-clock time and the CPU time of this process at the end of each batch."""
 
     def training_step(self, batch: list[torch.Tensor], batch_idx: int) -> torch.Tensor:
         loss: torch.Tensor = (self.net(batch[0]) - batch[1]).square().mean()
@@ -61,7 +61,7 @@ class _Model(lightning.LightningModule):  # type: ignore[misc]  # as above
 
 
 def fit(strategy: Any, *, groups: int, steps: int) -> tuple[float, float]:
-    """Return the median time of a step, and the mean processor time, in milliseconds."""
+    """Fit the model, and return the median wall-clock time and mean CPU time per step, in milliseconds."""
     steps += WARM
     inputs, targets = torch.rand(32 * groups * steps, 64), torch.rand(32 * groups * steps, 1)
     data = torch.utils.data.TensorDataset(inputs, targets)
@@ -78,7 +78,7 @@ def fit(strategy: Any, *, groups: int, steps: int) -> tuple[float, float]:
     )
     model = _Model()
     trainer.fit(model, torch.utils.data.DataLoader(data, 32, shuffle=True))
-    if dist.is_initialized():  # else Lightning would use the group in the next fit, too
+    if dist.is_initialized():  # Otherwise Lightning would reuse the process group in the next fit.
         dist.destroy_process_group()
     ended = model.ended[WARM - 1 :]
     times = [(b[0] - a[0]) * 1e3 for a, b in itertools.pairwise(ended)]
@@ -86,7 +86,7 @@ def fit(strategy: Any, *, groups: int, steps: int) -> tuple[float, float]:
 
 
 def main() -> None:
-    """Write the figures of each pair of fits to a file."""
+    """Run the pairs of fits and write their timings to a file."""
     args = read_flags()
     warnings.simplefilter("ignore")
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
@@ -96,7 +96,7 @@ def main() -> None:
     pairs = []
     for pair in range(args.pairs):
         plain = DDPStrategy(cluster_environment=_Place(rank, args.port), process_group_backend="gloo")
-        ours = FtkitStrategy(job=f"{settings.job}-{pair}")  # each fit is a job of its own
+        ours = FtkitStrategy(job=f"{settings.job}-{pair}")  # Each fit is a separate job.
         pairs.append([fit(strategy, groups=args.groups, steps=args.steps) for strategy in (plain, ours)])
     Path(args.out, f"{rank}.json").write_text(json.dumps(pairs))
 

@@ -1,9 +1,9 @@
-"""`ftkit bench local`: what local training (DiLoCo) costs, while nothing fails and when a group is killed.
+"""`ftkit bench local`: measure the cost of local training (DiLoCo), without faults and after a kill.
 
-With `--speeds` it is what a fast group loses by slow ones, with `--link` what a slow network costs (`far`).
-
-One group trains alone first, then all together; then one after the other is killed, between two rounds and in
-one. Bytes are the kernel's count of what a trainer has sent over its TCP connections, its votes included.
+With `--speeds`, it measures how much slow groups delay a fast one. With `--link`, it measures the cost of a
+slow network (see `far`). One group trains alone first, and then all groups train together. The groups are
+then killed in turn, between two rounds and during a round. Byte counts are the kernel's count of what a
+trainer sent over its TCP connections, including its votes.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
 from ftkit.lab.journal import Line
 
 PARAMETERS = 4 * (1024 * 1024 + 1024)
-"""16.8 MB, as in the model with which `local_worker` counts what DDP sends."""
+"""The number of parameters (16.8 MB), as in the model with which `local_worker` measures DDP's traffic."""
 ROUNDS = 4
-"""How many rounds a time per inner step is taken over."""
+"""The number of rounds over which the time per inner step is averaged."""
 Cost = tuple[float, float]
-"""Seconds and bytes."""
+"""The cost of an inner step, as (seconds, bytes sent)."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Take all figures; `trials` groups are killed between two rounds, and as many in a round."""
+    """Run the benchmark, with `trials` kills between two rounds and `trials` kills during a round."""
     if args.link:
         return far.measure(args, progress)
-    if args.sync_every < 10:  # else a kill between two rounds would reach into the next one
+    if args.sync_every < 10:  # Otherwise a kill between two rounds would affect the next round.
         raise ConfigError(f"--sync-every {args.sync_every}: must be at least 10")
     if args.speeds:
         return _measure_speeds(args, progress)
-    progress("an inner step with ftkit and without, and what DDP sends")
-    told = run_workers("ftkit.lab.bench.local_worker", args.groups, 2 * PATIENCE_S)
-    extra_us = [local - plain for worker in told for plain, local in worker["pairs_us"]]
+    progress("measuring an inner step with and without ftkit, and DDP's traffic")
+    workers = run_workers("ftkit.lab.bench.local_worker", args.groups, 2 * PATIENCE_S)
+    extra_us = [local - plain for worker in workers for plain, local in worker["pairs_us"]]
     dice, kills = random.Random(args.seed), list[Row]()
     with (
         tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name,
@@ -61,7 +61,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         "step_ms": round(1e3 * step_s, 3),
         "ratio_alone": round(step_s / alone_s, 4),
         "bytes_per_step": round(sent),
-        "bytes_per_step_ddp": round(told[0]["ddp_bytes"]),
+        "bytes_per_step_ddp": round(workers[0]["ddp_bytes"]),
         "kills": len(kills),
         "pause_kill_between_ms": median([kill["pause_ms"] for kill in kills[::2]]),
         "pause_kill_in_round_ms": median([kill["pause_ms"] for kill in kills[1::2]]),
@@ -71,9 +71,10 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _measure_speeds(args: Namespace, progress: Progress) -> Row:
-    """Let groups of unlike speed train together: a fast one is to lose nothing by it.
+    """Train groups of different speeds together, to check that slow groups do not delay a fast one.
 
-    Each computes `period_ms` / its speed in a step, and waits for no other (`fragment_sync_delay=None`).
+    Each group computes for `period_ms` divided by its speed per step, and does not wait for the other groups
+    (`fragment_sync_delay=None`).
     """
     args.groups, args.quantize = len(args.speeds), None
     fastest = args.speeds.index(max(args.speeds))
@@ -93,10 +94,10 @@ def _measure_speeds(args: Namespace, progress: Progress) -> Row:
 
 
 class LocalTraining(LocalJob):
-    """A job whose groups train locally, and what its journals tell of rounds."""
+    """A job whose groups train locally, with methods that find its rounds in the journals."""
 
     def __init__(self, name: str, args: Namespace) -> None:
-        """Start nothing yet; with `speeds`, groups do not wait for each other."""
+        """Prepare the job without starting it. With `speeds`, the groups do not wait for each other."""
         folder, speeds = Path(name), args.speeds or ()
         self._interval_s = args.sync_every * args.period_ms / 1e3 / min(speeds, default=1.0)
         flags = write_flags(
@@ -110,13 +111,14 @@ class LocalTraining(LocalJob):
             folder=folder,
             script=(TRAINER, flags),
             groups=args.groups,
-            restart_delay_s=1.0 + 1.5 * self._interval_s,  # the survivors make a round alone first
+            # Let the survivors complete a round without the victim first.
+            restart_delay_s=1.0 + 1.5 * self._interval_s,
             settings={"timeout": None},
         )
         super().__init__(setup)
 
     def rounds(self, name: str, since: float, members: int) -> list[Line]:
-        """Return the inner steps with which a group has ended a round as one of so many members."""
+        """Return the inner steps at which a group completed a round in a quorum of `members` groups."""
         return [
             step
             for before, step in pairwise(self.history.commits(name))
@@ -125,7 +127,7 @@ class LocalTraining(LocalJob):
         ]
 
     def wait_rounds(self, names: Sequence[str], num: int, since: float, members: int) -> None:
-        """Wait until these groups have ended so many rounds."""
+        """Wait until each of these groups has completed `num` rounds."""
         self.wait_for(
             lambda: all(len(self.rounds(name, since, members)) >= num for name in names),
             f"{', '.join(names)} to average as {members} groups",
@@ -133,7 +135,7 @@ class LocalTraining(LocalJob):
         )
 
     def alone_and_together(self, first: str, progress: Progress) -> tuple[Cost, list[Cost]]:
-        """Start one group, then the others; return what an inner step costs it alone, and each then."""
+        """Start one group, then the rest. Return its cost per inner step alone, and then every group's."""
         self.start_etcd()
         self.launch(first, self.etcd.urls)
         [alone] = self.costs_of_step([first])
@@ -142,42 +144,44 @@ class LocalTraining(LocalJob):
             if name != first:
                 self.launch(name, self.etcd.urls)
         costs = self.costs_of_step(self.names)
-        progress(f"all: {', '.join(f'{1e3 * step_s:.2f}' for step_s, _ in costs)} ms")
+        progress(f"all groups: {', '.join(f'{1e3 * step_s:.2f}' for step_s, _ in costs)} ms")
         return alone, costs
 
     def costs_of_step(self, names: Sequence[str]) -> list[Cost]:
-        """Return the seconds and bytes of an inner step of each group, its share of a round included.
+        """Return the seconds and bytes per inner step of each group, including its share of a round.
 
-        The groups are all that train now.
+        `names` must list all groups that are currently training.
         """
         since, found = time.monotonic(), []
         self.wait_rounds(names, ROUNDS + 2, since, len(names))
         for name in names:
-            first, *_, last = self.rounds(name, since, len(names))[1:]  # one began before all were there
+            # Skip the first round, which began before all groups had joined.
+            first, *_, last = self.rounds(name, since, len(names))[1:]
             num = sum(first.monotonic < s.monotonic <= last.monotonic for s in self.history.commits(name))
             found.append(((last.monotonic - first.monotonic) / num, (last.bytes - first.bytes) / num))
         return found
 
     def kill(self, victim: str, *, in_round: bool, dice: random.Random) -> Row:
-        """Kill a group when all train together; return what that has cost the others."""
+        """Kill a group once all groups train together, and return the cost to the survivors."""
         members, survivors = len(self.names), [name for name in self.names if name != victim]
         self.wait_rounds(self.names, 2, time.monotonic(), members)
         if not in_round:
             time.sleep(dice.uniform(0.1, 0.4) * self._interval_s)
-        told = trial(self, victim, "vote" if in_round else "kill")  # it votes when all is summed
+        # A group votes after the round's sum is complete.
+        result = trial(self, victim, "vote" if in_round else "kill")
         killed_at = self.history.faults[-1].monotonic
         self.wait_rounds(survivors, 1, killed_at, members - 1)
         return {
             "victim": victim,
             "in_round": in_round,
-            "pause_ms": round(1e3 * max(told["pause_s"]), 3),
+            "pause_ms": round(1e3 * max(result["pause_s"]), 3),
             "lost": round(sum(self._lost(name, killed_at) for name in survivors)),
         }
 
     def _lost(self, name: str, killed_at: float) -> float:
-        """Return how many inner steps a survivor has made that are not in its model after the next round.
+        """Return how many of a survivor's inner steps are missing from its model after the next round.
 
-        A round moves a survivor towards the others, so that only the sum over all of them is exact.
+        A round moves each survivor towards the others, so only the sum over all survivors is exact.
         """
         merged = self.rounds(name, killed_at, len(self.names) - 1)[0]
         steps = [step for step in self.history.commits(name) if step.monotonic <= merged.monotonic]

@@ -1,4 +1,4 @@
-"""One replica of `ftkit bench local`: what DDP sends, and an inner step with ftkit and without."""
+"""One replica of `ftkit bench local`, which measures DDP's traffic and ftkit's overhead per inner step."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ DDP_STEPS = 3
 
 
 def ddp_bytes() -> float:
-    """Return what this replica sends in a step of plain DDP."""
+    """Return the number of bytes that this replica sends per step of plain DDP."""
     model = Net(1024, 16, torch.device("cpu"))
     net = torch.nn.parallel.DistributedDataParallel(model)
     step = stepper(net, model.input, torch.optim.SGD(model.parameters(), lr=1e-3))
-    for _ in range(3):  # the first ones also tell the others how the buckets are made
+    for _ in range(3):  # Warm up, because the first steps also exchange the bucket layout.
         step()
     before = bytes_sent()
     for _ in range(DDP_STEPS):
@@ -32,7 +32,7 @@ def ddp_bytes() -> float:
 
 
 def main() -> None:
-    """Write the figures to a file."""
+    """Run the measurements and write the results to a file."""
     args = read_flags()
     torch.set_num_threads(1)
     manager = ftkit.Manager()
@@ -43,14 +43,15 @@ def main() -> None:
     models = [Net(8, 0, torch.device("cpu")) for _ in range(2)]
     optimizers = [torch.optim.SGD(model.parameters(), lr=1e-3) for model in models]
     steppers = [stepper(net, net.input, optimizer) for net, optimizer in zip(models, optimizers, strict=True)]
-    with manager, ftkit.DiLoCo(manager, models[1], optimizers[1], sync_every=10**9):  # no round comes
+    # `sync_every` is so large that no round takes place.
+    with manager, ftkit.DiLoCo(manager, models[1], optimizers[1], sync_every=10**9):
         pairs_us = []
         for _ in range(PAIRS):
             blocks = [[step() * 1e6 for _ in range(STEPS)] for step in steppers]
             pairs_us.append([statistics.median(block) for block in blocks])
         Path(args.out, f"{rank}.json").write_text(json.dumps({"pairs_us": pairs_us, "ddp_bytes": sent}))
         dist.barrier()
-    os._exit(0)  # nothing is left to flush; the default group's teardown may wait for its peers
+    os._exit(0)  # Nothing needs flushing, and tearing down the default group could wait for its peers.
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""`ftkit bench recovery`: how long the survivors pause when one group fails, and how it comes back.
+"""`ftkit bench recovery`: measure how long survivors pause when a group fails, and how fast it rejoins.
 
-Pauses are measured from commit to commit, at the survivors, by their own clocks: the pause of a trial is the
-longest stretch without a commit around the failure, the step's own computation included.
+Each survivor measures pauses from commit to commit on its own clock. The pause of a trial is the longest time
+without a commit around the failure, including the step's own computation.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ftkit.lab.oracle.survivors import pauses
 
 TRAINER = Path(__file__).with_name("trainer.py")
 MODEL = {"device": "cpu", "backend": "gloo", "width": 64, "model_mib": 0}
-"""A few kB, so that little but the failure takes time; the rest of the state is only there to be fetched."""
+"""A model of a few kB, so that the failure dominates the time. The rest of the state is only transferred."""
 FAULTS = {
     "kill": "kill",
     "backward": "kill-in-backward",
@@ -30,18 +30,18 @@ FAULTS = {
     "stop": "freeze-trainer",
     "leave": "drain",
 }
-"""The kind of fault for each failure; for a hang of the training thread there is an order only."""
+"""The fault kind for each `--failure`. A hang of the training thread has no kind, and uses an order."""
 FOR_GOOD_S = 1e6
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run the trials, one failure after the other on one job; times in seconds and milliseconds.
+    """Run the trials one after another on a single job. Times are in seconds or milliseconds, as named.
 
-    With `sync_every` it trains locally, and pauses are from one inner step to the next.
+    With `sync_every`, the job trains locally, and pauses are measured between inner steps.
     """
     ranks = args.nproc_per_group
     if ranks > 1 and args.sync_every:
-        raise ConfigError("--sync-every is measured with one rank in each group")
+        raise ConfigError("--sync-every can only be measured with one rank per group")
     dice = random.Random(args.seed)
     each: list[Row] = []
     with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
@@ -56,19 +56,20 @@ def measure(args: Namespace, progress: Progress) -> Row:
         setup = Setup(
             folder=folder,
             script=(TRAINER, flags),
-            takes_orders=args.failure in ("backward", "vote", "hang"),  # its hooks lengthen each step
+            # The injection hooks slow down each step.
+            takes_orders=args.failure in ("backward", "vote", "hang"),
             groups=args.groups,
             ranks=ranks,
             lease_ttl=args.lease_ttl,
             look_s=0.1,
-            restart_delay_s=1.0,  # the survivors go on alone first
+            restart_delay_s=1.0,  # Let the survivors train without the victim first.
             settings={"timeout": None, "progress_timeout": 2.0 if args.failure == "hang" else None},
         )
         with LocalJob(setup) as job:
             job.start()
             for number in range(args.trials):
                 wait_commits(job, job.names, 20, time.monotonic(), args.groups)
-                time.sleep(dice.uniform(0.0, 0.1))  # so that the failure hits any part of the step
+                time.sleep(dice.uniform(0.0, 0.1))  # Let the failure hit a random part of the step.
                 each.append(trial(job, job.names[number % args.groups], args.failure))
                 progress(f"trial {number + 1} of {args.trials}: {each[-1]}")
             steps_ms = [1e3 * pause.seconds for pause in pauses(job.history)]
@@ -95,7 +96,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def trial(job: LocalJob, victim: str, failure: str) -> Row:
-    """Let one group fail, and wait until it trains with the others again; times in seconds."""
+    """Make one group fail, wait until it has rejoined, and return the timings in seconds."""
     groups = len(job.names)
     survivors = [name for name in job.names if name != victim]
     old = job.history.newest_life(victim)
@@ -113,10 +114,11 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
         "failed_steps": _failed_steps(job, survivors, failed_at),
     }
     if job.history.newest_life(victim) is old:
-        job.victim(victim).strike("kill")  # if it lives on, frozen or hung
+        # The process is still alive, for example because it is frozen or hung.
+        job.victim(victim).strike("kill")
     job.wait_for(lambda: job.history.newest_life(victim) is not old, f"{victim} to start again")
     again = job.history.newest_life(victim)
-    assert again is not None, "just seen"
+    assert again is not None, "the restarted process is in the history"
     wait_commits(job, job.names, 5, again.since, groups)
     joined = again.commits[0].monotonic
     result["rejoin_s"] = joined - again.since
@@ -126,19 +128,19 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
 
 
 def wait_commits(job: LocalJob, names: Sequence[str], num: int, since: float, members: int) -> None:
-    """Wait until these groups have committed so many steps in a quorum of so many members."""
+    """Wait until each of these groups has committed `num` steps in a quorum of `members` groups."""
     what = f"{', '.join(names)} to train as {members} groups"
     job.wait_for(lambda: all(len(commits(job, name, since, members)) >= num for name in names), what)
 
 
 def commits(job: LocalJob, name: str, since: float, members: int) -> list[float]:
-    """Return when a group has committed since then, in a quorum of so many members."""
+    """Return the times after `since` at which a group committed in a quorum of `members` groups."""
     steps = job.history.commits(name)
     return [step.monotonic for step in steps if step.monotonic > since and len(step.members) == members]
 
 
 def _longest_pause(job: LocalJob, name: str, since: float, until: float) -> float:
-    """Return a group's longest stretch without a commit that overlaps this time."""
+    """Return a group's longest pause between commits that overlaps the given time range."""
     mine = [pause for pause in pauses(job.history) if pause.replica == name]
     return max(pause.seconds for pause in mine if pause.until > since and pause.since < until)
 

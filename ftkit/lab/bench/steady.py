@@ -1,6 +1,6 @@
-"""`ftkit bench steady`: what a step costs more than with plain DDP, while nothing fails.
+"""`ftkit bench steady`: measure the overhead per step over plain DDP when nothing fails.
 
-Both train at once and take turns, block by block: what else the machine does falls on both.
+Both jobs run at the same time and alternate in blocks of steps, so that background load affects both equally.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from ftkit.lab.job import Launch
 
 
 def launch(module: str, folder: Path, groups: int, ranks: int, /, *words: object, **flags: object) -> Launch:
-    """Start workers, each of which writes what it has found to a JSON file in the folder."""
-    told = write_flags(out=folder, **flags)
+    """Start workers, each of which writes its results to a JSON file in the folder."""
+    encoded = write_flags(out=folder, **flags)
     options = ("--groups", groups, "--nproc-per-group", ranks, "--min-replicas", groups, "--max-restarts", 0)
     log = folder / f"{groups}-{ranks}.log"
     settings = {"job": "bench", "stats_interval": 1e6}
-    return Launch([*options, *words, "--", "-m", module, told], log=log, settings=settings)
+    return Launch([*options, *words, "--", "-m", module, encoded], log=log, settings=settings)
 
 
 def run_workers(module: str, groups: int, limit_s: float, ranks: int = 1, /, **flags: object) -> list[Any]:
-    """Run a worker in each rank until all have ended; return what they have written to their files."""
+    """Run a worker on each rank, wait until all have exited, and return the results that they wrote."""
     flags = {"groups": groups, "port": free_ports(1)[0], **flags}
     with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
         with launch(module, Path(name), groups, ranks, **flags) as workers:
@@ -37,9 +37,9 @@ def run_workers(module: str, groups: int, limit_s: float, ranks: int = 1, /, **f
 
 
 def measure(args: Namespace, _: Progress) -> Row:
-    """Run the benchmark; times in milliseconds, medians over `pairs` pairs of blocks and all ranks.
+    """Run the benchmark. Times are medians in milliseconds over `pairs` pairs of blocks and all ranks.
 
-    Several ranks of a group divide the model, and torch's own HSDP over all of them is the measure.
+    If a group has several ranks, they shard the model, and the baseline is torch's own HSDP over all ranks.
     """
     groups, ranks, pairs = args.groups, args.nproc_per_group, args.pairs
     model = args.model or ("tiny" if ranks == 1 else "medium")

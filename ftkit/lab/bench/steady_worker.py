@@ -1,6 +1,6 @@
-"""One rank of `ftkit bench steady`: a model under ftkit, or under torch's own DDP or HSDP.
+"""One rank of `ftkit bench steady`, which trains a model with ftkit or with torch's own DDP or HSDP.
 
-Both jobs run at once and take turns, block by block: what else the machine does falls on both.
+Both jobs run at the same time and alternate in blocks of steps, so that background load affects both equally.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from ftkit.lab.bench.figures import etcd_requests, read_flags
 from ftkit.lab.bench.trainer import Net, stepper, wrap
 
 LOOK_S = 0.05
-"""How often one who waits for its turn looks: seldom, for the others are being measured."""
+"""The polling interval of a waiting worker, which is long so that it does not disturb the measurement."""
 
 
 def main() -> None:
-    """Write the median of each block to a file, and which requests etcd got meanwhile."""
+    """Write each block's median step time, and etcd's request counts after each block, to a file."""
     args = read_flags()
     out, number = Path(args.out), 0
     torch.set_num_threads(1)
-    if args.kind == "torch" or args.ranks > 1:  # of torch alone all ranks are one job
+    if args.kind == "torch" or args.ranks > 1:  # With plain torch, all ranks form one job.
         dist.init_process_group("gloo")
         number = dist.get_rank()
     manager = ftkit.Manager() if args.kind == "ftkit" else None
@@ -45,22 +45,23 @@ def main() -> None:
             time.sleep(LOOK_S)
 
     medians_ms, requests = [], []
-    for pair in range(args.pairs + 1):  # the first one warms up
+    for pair in range(args.pairs + 1):  # The first pair is a warm-up.
         turn = 2 * pair + (manager is not None)
         wait_turn(turn - 1)
         medians_ms.append(statistics.median(step() * 1e3 for _ in range(args.steps)))
         if manager is not None and number == 0:
-            time.sleep(0 if pair else 2 * FOLLOW_UP_S)  # until the keepers have published their first stats
+            # Wait until the keepers have published their first statistics.
+            time.sleep(0 if pair else 2 * FOLLOW_UP_S)
             requests.append(etcd_requests(manager.settings.etcd[0]))
         (out / f"{turn}.{number}.turn").touch()
-    told = {"medians_ms": medians_ms[1:], "requests": requests}
-    (out / f"{args.kind}.{number:04d}.json").write_text(json.dumps(told))
+    result = {"medians_ms": medians_ms[1:], "requests": requests}
+    (out / f"{args.kind}.{number:04d}.json").write_text(json.dumps(result))
     wait_turn(2 * args.pairs + 1)
     if dist.is_initialized():
         dist.barrier()
     if manager is not None:
         manager.shutdown()
-    os._exit(0)  # nothing is left to flush; the process group's teardown may wait for its peers
+    os._exit(0)  # Nothing needs flushing, and tearing down the process group could wait for its peers.
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""One rank that trains until it is ended, and appends a line per step to the journal of its replica group.
+"""One benchmark rank, which trains until it is stopped and logs each step to its replica group's journal.
 
-For comparison torch alone does some steps, and writes down how long one took.
+In the baseline mode, it runs a fixed number of plain torch steps and records the time per step.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ WARM_UP = 10
 
 
 def open_journal(folder: str, manager: ftkit.Manager) -> Callable[..., None]:
-    """Say when this process was started, long before torch was loaded; return what appends a line."""
+    """Log the time at which this process started, before torch loaded. Return a function that logs a line."""
     path = Path(folder, f"{manager.replica_id}.0.jsonl")
     ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    tell = partial(write, path, replica=manager.replica_id, pid=os.getpid())
-    tell("start", monotonic=time.monotonic() - age)
-    return tell
+    log = partial(write, path, replica=manager.replica_id, pid=os.getpid())
+    log("start", monotonic=time.monotonic() - age)
+    return log
 
 
 def place_of(manager: ftkit.Manager) -> dict[str, Any]:
-    """Return what a line says of the step that has ended."""
+    """Return the journal fields that identify the step that just ended."""
     return {"epoch": manager.quorum_id, "step": manager.current_step(), "members": manager.members()}
 
 
 class Net(nn.Sequential):
-    """Equal blocks."""
+    """A stack of identical linear blocks."""
 
     def __init__(self, width: int, mib: int, device: torch.device) -> None:
-        """Have so many MiB of parameters, or one layer."""
+        """Build a model with `mib` MiB of parameters, or with a single layer if `mib` is 0."""
         torch.manual_seed(0)
         linears = [nn.Linear(width, width, device=device) for _ in range(mib * 2**18 // width**2 or 1)]
         super().__init__(*(nn.Sequential(linear, nn.ReLU()) if mib else linear for linear in linears))
@@ -52,22 +52,23 @@ class Net(nn.Sequential):
 
 
 def place(device: str, number: int, total: int) -> torch.device:
-    """Return the device of one of all ranks: the GPUs are shared out in turn.
+    """Select and return the device of a global rank, assigning the GPUs round-robin.
 
-    NCCL refuses two ranks on one GPU, unless each believes to be on a machine of its own.
+    NCCL rejects two ranks on one GPU, unless each rank appears to be on a different host.
     """
     if device == "cpu":
         return torch.device("cpu")
     count = torch.cuda.device_count()
     if total > count:
         os.environ.update({"NCCL_HOSTID": f"ftkit-{number}"})
-    os.environ.update({"LOCAL_RANK": str(number % count)})  # from 2.15 on torch binds its groups to that GPU
+    # Since torch 2.15, process groups are bound to this GPU.
+    os.environ.update({"LOCAL_RANK": str(number % count)})
     torch.cuda.set_device(number % count)
     return torch.device("cuda", number % count)
 
 
 def wrap(model: Net, groups: int, ranks: int, manager: ftkit.Manager | None = None) -> nn.Module:
-    """Replicate a model, and shard it over the ranks of a group: by ftkit, or by torch alone."""
+    """Replicate a model and shard it within each group, with ftkit or, without a manager, plain torch."""
     if manager is not None:
         if ranks == 1:
             return ftkit.DistributedDataParallel(manager, model)
@@ -87,7 +88,7 @@ def wrap(model: Net, groups: int, ranks: int, manager: ftkit.Manager | None = No
 
 
 def stepper(net: nn.Module, x: torch.Tensor, optimizer: torch.optim.Optimizer) -> Callable[[], float]:
-    """Return a function that does one step and returns its seconds."""
+    """Return a function that runs one training step and returns its duration in seconds."""
 
     def step() -> float:
         begun = time.perf_counter()
@@ -100,7 +101,7 @@ def stepper(net: nn.Module, x: torch.Tensor, optimizer: torch.optim.Optimizer) -
 
 
 def train_with_torch(args: Any) -> None:
-    """Train all ranks as one job of torch's; the first writes down the milliseconds of a step."""
+    """Train all ranks as one plain torch job. Rank 0 writes the milliseconds per step to a file."""
     device = place(args.device, int(os.environ["RANK"]), args.groups * args.ranks)
     dist.init_process_group(args.backend)
     model = Net(args.width, args.model_mib, device)
@@ -108,7 +109,7 @@ def train_with_torch(args: Any) -> None:
     step = stepper(net, model.input, torch.optim.SGD(model.parameters(), lr=1e-3))
 
     def train(steps: int) -> float:
-        """Return when the device has done these steps."""
+        """Run the steps, and return the time at which the device finished them."""
         for _ in range(steps):
             step()
         if device.type == "cuda":
@@ -124,7 +125,7 @@ def train_with_torch(args: Any) -> None:
 
 
 def train_with_ftkit(args: Any) -> None:
-    """Train step by step as one rank of one replica group, for ever."""
+    """Train forever as one rank of one replica group."""
     rank, group = int(os.environ.get("RANK", "0")), int(os.environ["FTKIT_REPLICA_ID"].rpartition("-")[2])
     device = place(args.device, group * args.ranks + rank, args.groups * args.ranks)
     if args.ranks > 1:
@@ -139,24 +140,24 @@ def train_with_ftkit(args: Any) -> None:
         model.load_state_dict(state["model"])
 
     manager.register_state_dict_fn("model", load, lambda: {"model": model.state_dict(), "extra": extra})
-    tell = open_journal(args.journal, manager) if rank == 0 else lambda *_, **__: None
-    manager.on_event(lambda e: tell("event", kind=e.kind, **e.detail) if e.kind == "healed" else None)
+    log = open_journal(args.journal, manager) if rank == 0 else lambda *_, **__: None
+    manager.on_event(lambda e: log("event", kind=e.kind, **e.detail) if e.kind == "healed" else None)
 
     while True:
         before = manager.current_step()
         optimizer.zero_grad()
         loss = net(model.input).mean()
-        time.sleep(args.period_ms / 1e3)  # more of the step's computation
+        time.sleep(args.period_ms / 1e3)  # Simulate additional computation.
         loss.backward()
         optimizer.step()
-        tell("step", committed=manager.current_step() > before, **place_of(manager))
+        log("step", committed=manager.current_step() > before, **place_of(manager))
 
 
 def train_locally(args: Any) -> None:
-    """Train with rounds of averaging, for ever.
+    """Train locally forever, with periodic rounds of averaging.
 
-    A buffer counts the inner steps. A round averages and merges it as it does the parameters, but without an
-    outer optimizer: so it shows whether a step that was made is in the model still.
+    A buffer counts the inner steps. Each round averages and merges it like the parameters, but without an
+    outer optimizer, so the buffer shows whether a completed step is still reflected in the model.
     """
     model = nn.ParameterList([nn.Parameter(torch.ones(int(args.state_mib * 2**17)))])
     learnt = torch.zeros(1)
@@ -168,17 +169,17 @@ def train_locally(args: Any) -> None:
     if args.speeds:
         options["fragment_sync_delay"] = None
     with ftkit.Manager() as manager, ftkit.DiLoCo(manager, model, optimizer, **options):
-        tell = open_journal(args.journal, manager)
+        log = open_journal(args.journal, manager)
         number = int(manager.replica_id.rpartition("-")[2])
         period_s = args.period_ms / 1e3 / (args.speeds[number] if args.speeds else 1.0)
         while True:
             before = manager.current_step()
-            time.sleep(period_s)  # the step's computation
+            time.sleep(period_s)  # Simulate the step's computation.
             learnt.add_(1.0)
             optimizer.step()
-            # Counting takes a moment, so it is done once in a round.
+            # Counting the bytes is slow, so it is done only once per round.
             sent = bytes_sent() if manager.current_step() > before else 0
-            tell("step", committed=True, learnt=learnt.item(), bytes=sent, **place_of(manager))
+            log("step", committed=True, learnt=learnt.item(), bytes=sent, **place_of(manager))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""`ftkit bench transfer`: how fast a state moves, beside a bare socket, and what it costs the two sides.
+"""`ftkit bench transfer`: measure a state transfer's speed against a raw socket, and each side's cost.
 
-All methods take turns in one run, with the same two processes and tensors; ratios are those of medians.
+All methods alternate within one run and use the same two processes and tensors. Ratios are ratios of medians.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ OURS = (
 )
 THEIRS = ("torchft_http", "torchft_http_4_chunks", "torchft_gloo")
 SLACK = 2 << 30
-"""Memory for two processes with torch, and for what is not in place."""
+"""The memory reserved for two processes with torch, and for data that is not received in place."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Move states of these sizes (MiB), each `reps` times by each method, after once to warm up."""
+    """Transfer a state of each size (in MiB) `reps` times with each method, after one warm-up transfer."""
     results: list[Row] = []
     notes: list[str] = []
     methods = list(OURS)
@@ -41,11 +41,11 @@ def measure(args: Namespace, progress: Progress) -> Row:
     for size in args.sizes:
         need, free = 3 * (size << 20) + SLACK, available_memory()
         if need > free:
-            notes.append(f"{size} MiB skipped: needs {need >> 20} MiB of memory, {free >> 20} are there")
+            notes.append(f"{size} MiB skipped: needs {need >> 20} MiB of memory, {free >> 20} available")
             progress(notes[-1])
             continue
         results += _measure_size(size, methods, args.reps, notes, progress)
-    progress("bytes that a source sends")
+    progress("counting the bytes that a source sends")
     return {
         "bench": "transfer",
         "cpus": len(os.sched_getaffinity(0)),
@@ -57,12 +57,12 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 class Turn(NamedTuple):
-    """One transfer: what its three parts took."""
+    """The resources that the three phases of one transfer used."""
 
     opened: Spent
     received: Spent
     closed: Spent
-    """From the opening on."""
+    """The source's total usage, from opening the offer to closing it."""
 
 
 def _measure_size(
@@ -77,18 +77,18 @@ def _measure_size(
             for name in [*rounds]:
                 try:
                     if name in THEIRS and available_memory() < (size << 20) + SLACK // 2:
-                        raise MemoryError("skipped, there is none for its copy")
+                        raise MemoryError("skipped: not enough memory for its copy of the state")
                     address, opened = source.open(name, str(turn))
                     received = receiver.receive(name, str(turn), address)
                     done = Turn(opened, received, source.close())
-                except Exception as error:  # theirs may fail in any way
+                except Exception as error:  # torchft's transports may raise any exception.
                     if name not in THEIRS:
                         raise FtkitError(f"{name} has failed: {error!r}") from error
                     notes.append(f"{size} MiB: {name}: {error!r}"[:500])
                     del rounds[name]
                     continue
                 if name != "memcpy" and receiver.digest() != right:
-                    raise FtkitError(f"{name} delivered wrong bits")
+                    raise FtkitError(f"{name} delivered corrupted data")
                 if turn:
                     rounds[name].append(done)
                     progress(f"{size} MiB, round {turn} of {reps}, {name}: {received.seconds:.3f} s")
@@ -106,7 +106,7 @@ def _figures(name: str, size: int, turns: Sequence[Turn], raw: Sequence[Turn]) -
 
     at_source = extra_sizes([turn.closed for turn in turns])
     if at_source is not None and name in SNAPSHOTS:
-        at_source += 1  # the copy's memory, which is kept from one round for the next
+        at_source += 1  # Add the snapshot's memory, which is reused from one round to the next.
     return {
         "method": name,
         "size_mib": size,

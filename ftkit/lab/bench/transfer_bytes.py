@@ -1,7 +1,7 @@
-"""How many bytes a source sends where one could send more: views of one tensor, several joiners at once.
+"""Count the bytes that a source sends where duplication is possible: tensor views, and concurrent joiners.
 
-All in one process: bytes do not depend on who waits for whom. Counted are those of the state and of the
-manifest; heads and checksums are a few hundred more.
+Everything runs in one process, because byte counts do not depend on scheduling. The counts include the state
+and the manifest; headers and checksums add a few hundred bytes more.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ JOINERS_MIB: Final = 64
 
 
 def measure_bytes() -> list[Row]:
-    """Return one row for each thing that is moved: what a source sent, in bytes and in sizes of the state."""
+    """Return one row per scenario with what the source sent, in bytes and as a multiple of the state size."""
     return [_views("http"), _views("gloo"), _joiners()]
 
 
@@ -32,17 +32,17 @@ def _row(what: str, method: str, sent: int, size: int) -> Row:
 
 
 def _fetch(transport: Transport, source: str, into: object, joiners: Sequence[str] = ()) -> int:
-    """Fetch; return how many bytes came from the source."""
+    """Fetch the state, and return the number of bytes that came from the source."""
     seen: list[Progress] = []
     transport.fetch([source], "v", into, deadline_s=LIMIT_S, progress=seen.append, joiners=joiners)
-    return next(told.bytes_received for told in seen[-1].sources if told.address == source)
+    return next(peer.bytes_received for peer in seen[-1].sources if peer.address == source)
 
 
 def _views(method: str) -> Row:
     flat = torch.rand(1_000_000)
     views = [flat[i * 100 : i * 100 + 900_000] for i in range(VIEWS)]
     ends = [DistributedTransport(token="bench", chunk_bytes=1 << 20, same_host=False) for _ in range(2)]
-    if method == "gloo":  # else they have no group, and all goes over HTTP
+    if method == "gloo":  # Without a process group, everything is sent over HTTP.
         store = HashStore()
         in_threads(lambda rank: join_gloo(ends[rank], store, rank), 2)()
     source, receiver = ends

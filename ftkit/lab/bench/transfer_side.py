@@ -1,6 +1,6 @@
-"""One side of `ftkit bench transfer`, in a process of its own: it holds a state, and sends or receives it.
+"""One side of `ftkit bench transfer`: a separate process that holds a state and sends or receives it.
 
-Who takes turns with whom, and the figures, stand in `transfer`.
+The `transfer` module schedules the transfers and computes the results.
 """
 
 from __future__ import annotations
@@ -27,33 +27,33 @@ NUM_TENSORS: Final = 64
 
 
 class Spent(NamedTuple):
-    """What something took."""
+    """The wall-clock time, CPU time and memory that an operation used."""
 
     seconds: float
     cpu_s: float
     extra_bytes: int | None
-    """Of memory, at the peak; None where this cannot be measured."""
+    """The peak additional memory, or None where it cannot be measured."""
 
 
 def memory(field: str) -> int:
-    """Return a figure of this process's memory, in bytes."""
+    """Return a memory field of /proc/self/status, in bytes."""
     found = re.search(rf"^{field}:\s+(\d+) kB", Path("/proc/self/status").read_text(), re.MULTILINE)
     return int(found[1]) << 10 if found is not None else 0
 
 
 class Stopwatch:
-    """Time, CPU time and peak memory from its construction on."""
+    """A meter of wall-clock time, CPU time and peak memory since its construction."""
 
     def __init__(self) -> None:
         try:
             Path("/proc/self/clear_refs").write_text("5")
             self._before: int | None = memory("VmRSS")
         except OSError:
-            self._before = None  # not allowed here
+            self._before = None  # Resetting the peak is not permitted on this system.
         self._cpu, self._started = time.process_time(), time.perf_counter()
 
     def read(self) -> Spent:
-        """Return what was used since."""
+        """Return the resources used since construction."""
         seconds, cpu_s = time.perf_counter() - self._started, time.process_time() - self._cpu
         extra = None if self._before is None else max(0, memory("VmHWM") - self._before)
         return Spent(seconds, cpu_s, extra)
@@ -61,16 +61,16 @@ class Stopwatch:
 
 @functools.cache
 def way(name: str) -> Way:
-    """Return a way to move the state, the same in each round."""
+    """Return a transfer method by name. It is cached, so that every round uses the same instance."""
     return WAYS[name]()
 
 
 def _end_with_parent() -> None:
-    """End this process when the benchmark is killed: the states are large, and nobody else would do so."""
+    """Make this process exit when the benchmark is killed; nothing else would free its large state."""
 
     def wait() -> None:
         parent = multiprocessing.parent_process()
-        assert parent is not None, "it has been started by one"
+        assert parent is not None, "this process was started by multiprocessing"
         parent.join()
         os._exit(1)
 
@@ -78,7 +78,7 @@ def _end_with_parent() -> None:
 
 
 class Holder:
-    """The state, and what is being done with it."""
+    """The state of one side, with methods to offer or receive it."""
 
     def __init__(self, size: int, *, source: bool) -> None:
         torch.set_num_threads(1)
@@ -95,24 +95,25 @@ class Holder:
         return hasher.hexdigest()
 
     def open(self, method: str, version: str) -> tuple[str, Spent]:
-        """Offer the state; return its address and what that took."""
+        """Offer the state, and return its address and the resources that offering it used."""
         offer, _ = way(method)
         self._watch = Stopwatch()
         return self._offered.enter_context(offer(self._state, version)), self._watch.read()
 
     def close(self) -> Spent:
-        """End the offer; return what it took since it was opened."""
+        """Withdraw the offer, and return the resources used since it was opened."""
         self._offered.close()
         return self._watch.read()
 
     def receive(self, method: str, version: str, address: str) -> Spent:
-        """Receive the state; return what that took."""
+        """Receive the state, and return the resources that this used."""
         _, fetch = way(method)
         for tensor in self._state.values():
             tensor.zero_()
-        # A joiner receives once in its life, so no unused memory is left from before.
+        # A real joining replica receives only once, so it has no free memory left over from earlier
+        # transfers.
         gc.collect()
-        trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc has it
+        trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # Only glibc is known to have this function.
         if trim is not None:
             trim(0)
         watch = Stopwatch()
@@ -121,10 +122,10 @@ class Holder:
 
 
 class Side(BaseManager):
-    """A process of its own that holds a state; what is called here runs there."""
+    """A separate process that holds a state. Calls on its proxies run in that process."""
 
     hold: Any
-    """Returns a `Holder`, by whose methods it is told what to do."""
+    """A method that creates a `Holder` in the process and returns a proxy for it."""
 
     def start(self, initializer: Any = None, initargs: Any = ()) -> None:
         """Start the process."""

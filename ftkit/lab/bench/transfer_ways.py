@@ -1,7 +1,7 @@
-"""Every way to move a state that `ftkit bench transfer` compares: bare sockets, ours, torchft's.
+"""The transfer methods that `ftkit bench transfer` compares: raw sockets, ftkit's and torchft's.
 
-Each is a pair. `offer(state, version)` is a context at the source, whose value the receiver must know;
-`fetch(address, state, version)` receives into the receiver's tensors.
+Each method is a pair of functions. `offer(state, version)` is a context manager on the source that yields an
+address for the receiver. `fetch(address, state, version)` receives into the receiver's tensors.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ Way = tuple[Offer, Fetch]
 
 
 def memories(state: State) -> list[memoryview]:
-    """Return the memory of all tensors."""
+    """Return a byte view of each tensor's memory."""
     return [tensor.view(torch.uint8).numpy().data for tensor in state.values()]
 
 
 def in_threads(work: Callable[[int], T], count: int) -> Callable[[], list[T]]:
-    """Start as many threads; return what waits for them, and has what they return or raise."""
+    """Start `count` threads. Return a function that waits for them and returns their results or raises."""
     pool = ThreadPoolExecutor(count)
     working = [pool.submit(work, number) for number in range(count)]
     return lambda: [each.result(LIMIT_S) for each in working]
 
 
 def raw(streams: int) -> Way:
-    """Plain `sendall` to `recv_into` over some connections, each with its share of the tensors."""
+    """Return a method that uses plain `sendall` and `recv_into`, with the tensors split over connections."""
 
     @contextmanager
     def offer(state: State, _: str) -> Iterator[str]:
@@ -83,12 +83,12 @@ def raw(streams: int) -> Way:
 
 
 def memcpy() -> Way:
-    """Copy memory that the receiver itself holds: what no way over a socket can beat."""
+    """Return a method that copies memory within the receiver, which is an upper bound for any socket."""
     ones = functools.cache(torch.ones)
 
     def fetch(_: str, state: State, __: str) -> None:
-        """Copy from memory larger than the caches, the same in each round."""
-        length = next(iter(state.values())).numel()  # of each
+        """Copy from a buffer that is larger than the CPU caches and is reused in every round."""
+        length = next(iter(state.values())).numel()  # All tensors have the same length.
         rows = ones(min(len(state), max(1, PIECE // 4 // length)), length)
         for number, tensor in enumerate(state.values()):
             tensor.copy_(rows[number % len(rows)])
@@ -98,19 +98,21 @@ def memcpy() -> Way:
 
 @functools.cache
 def _shared(same_host: bool) -> HTTPTransport:
-    """Return the transport of a kind, one for all, so that all snapshots are made in the same memory."""
+    """Return a cached transport that all methods share, so that all snapshots reuse the same memory."""
     return HTTPTransport(token="bench", same_host=same_host)
 
 
 def http(*, same_host: bool = False, snapshot: bool = False) -> Way:
-    """Our transport over HTTP, in place, every chunk verified.
+    """Return a method that uses ftkit's HTTP transport, receiving in place and verifying every chunk.
 
-    `same_host` takes over memory, not bytes; a `snapshot` is copied first, and sent from there.
+    With `same_host`, the receiver reads the source's memory instead of a socket. With `snapshot`, the source
+    copies the state first and serves the copy.
     """
 
     @contextmanager
     def offer(state: State, version: str) -> Iterator[str]:
-        _shared(True).publish(version, state, snapshot=snapshot)  # which way to take, the receiver chooses
+        # The receiver chooses between HTTP and the same-host path.
+        _shared(True).publish(version, state, snapshot=snapshot)
         yield _shared(True).address
         _shared(True).withdraw()
 
@@ -121,9 +123,9 @@ def http(*, same_host: bool = False, snapshot: bool = False) -> Way:
 
 
 def join_gloo(transport: DistributedTransport, store: Store, rank: int, devices: int = 1) -> None:
-    """Put a transport into a gloo group of two.
+    """Configure a transport with a gloo group of two ranks.
 
-    With several devices, as by `GLOO_SOCKET_IFNAME=eth0,eth0`, the group has as many connections.
+    The group has one connection per device, as with `GLOO_SOCKET_IFNAME=eth0,eth0`.
     """
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()
@@ -133,9 +135,9 @@ def join_gloo(transport: DistributedTransport, store: Store, rank: int, devices:
 
 
 def gloo(devices: int) -> Way:
-    """Our transport over a gloo group of the two sides, in place and without checksums.
+    """Return a method that uses ftkit's transport over a gloo group, in place and without checksums.
 
-    The group is formed in the first round, which does not count.
+    The group is formed in the first round, which is not measured.
     """
     transport = DistributedTransport(token="bench", same_host=False)
     stores: list[TCPStore] = []
@@ -162,8 +164,8 @@ def gloo(devices: int) -> Way:
 
 
 def torchft(chunks: int) -> Way:
-    """torchft's transport over HTTP, and the copy into the model that its caller makes."""
-    # Not a requirement: its stubs are only there where it is.
+    """Return a method that uses torchft's HTTP transport, including the caller's copy into the model."""
+    # torchft is optional, so it is imported dynamically: its types are available only where it is installed.
     theirs = importlib.import_module("torchft.checkpointing.http_transport")
     limit = timedelta(seconds=LIMIT_S)
     transport: Any = theirs.HTTPTransport(timeout=limit, num_chunks=chunks)
@@ -183,7 +185,7 @@ def torchft(chunks: int) -> Way:
 
 
 def torchft_gloo() -> Way:
-    """torchft's transport over a gloo group of the two sides: in place, too, but without checksums."""
+    """Return a method that uses torchft's transport over a gloo group, in place and without checksums."""
     groups: Any = importlib.import_module("torchft.process_group")
     theirs: Any = importlib.import_module("torchft.checkpointing.pg_transport")
     limit, held, stores = timedelta(seconds=LIMIT_S), State(), list[TCPStore]()

@@ -1,1 +1,1 @@
-"""Faults by a seed, on a job of its own or on one that runs already."""
+"""Inject random faults from a seed into a private job or into a job that is already running."""

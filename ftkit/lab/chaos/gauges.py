@@ -1,6 +1,6 @@
-"""Measure what must stay flat in a long run: descriptors, threads and memory of processes, etcd's data.
+"""Detect leaks in a long run: file descriptors, threads and memory of processes, and etcd's size.
 
-It reads /proc and judges nothing but growth; a process that is gone has no reading.
+The readings come from /proc, and only their growth is checked. A process that has exited has no reading.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _PAGE_KIB = 4
 
 
 class Growth(msgspec.Struct, frozen=True, kw_only=True):
-    """How much a process grew, from a first reading (after its start) to its last."""
+    """The growth of a process's resource usage between its first reading after startup and its last."""
 
     name: str
     pid: int
@@ -26,17 +26,17 @@ class Growth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Gauges:
-    """How each process has grown so far."""
+    """A tracker of how the resource usage of each process has grown."""
 
     def __init__(self, settle_s: float = 15.0) -> None:
-        """Readings of a process's first `settle_s` seconds do not count: it still starts."""
+        """Create a tracker that ignores each process's first `settle_s` seconds, while it is starting up."""
         self._settle_s = settle_s
         self._since: dict[int, float] = {}
         self._first: dict[int, tuple[float, dict[str, int]]] = {}
         self._growth: dict[int, Growth] = {}
 
     def look(self, name: str, pid: int, now: float) -> None:
-        """Take a reading of a process."""
+        """Record the current resource usage of a process."""
         reading = read(pid)
         if reading and now - self._since.setdefault(pid, now) >= self._settle_s:
             since, first = self._first.setdefault(pid, (now, reading))
@@ -44,18 +44,18 @@ class Gauges:
             self._growth[pid] = Growth(name=name, pid=pid, seconds=round(now - since, 1), **grown)
 
     def growth(self, at_least_s: float = 30.0) -> list[Growth]:
-        """Return the growth of all processes that were watched for so long."""
+        """Return the growth of every process that was observed for at least `at_least_s` seconds."""
         return [growth for growth in self._growth.values() if growth.seconds >= at_least_s]
 
 
 MOST = {"descriptors": 20, "threads": 10, "rss_kib": 64 * 1024}
-"""How much a process may grow after its start; what is open for a recovery at the last reading counts too."""
+"""The allowed growth of a process after startup. It includes resources held by a recovery in progress."""
 MOST_ETCD_BYTES = 8_000_000
-"""How much etcd's database may grow: quorums, statistics and their history until it is compacted."""
+"""The allowed growth of etcd's database, which holds quorums, statistics and their uncompacted history."""
 
 
 def leaks(growth: Sequence[Growth], etcd_bytes: Sequence[int]) -> list[str]:
-    """Say what did not stay flat: a process, or etcd's database, whose sizes come in order of time."""
+    """Describe each process or etcd database that grew too much. `etcd_bytes` is in chronological order."""
     found = [
         f"{g.name} (pid {g.pid}) has grown by {getattr(g, what)} {what} in {g.seconds:.0f} s"
         for g in growth
@@ -68,9 +68,9 @@ def leaks(growth: Sequence[Growth], etcd_bytes: Sequence[int]) -> list[str]:
 
 
 def read(pid: int) -> dict[str, int]:
-    """Look at a process; empty when it is gone or not ours."""
+    """Return the resource usage of a process, or an empty dict if it has exited or is inaccessible."""
     folder = Path(f"/proc/{pid}")
-    with contextlib.suppress(OSError, IndexError):  # of a dying one there is nothing in `statm`
+    with contextlib.suppress(OSError, IndexError):  # `statm` is empty while a process is exiting.
         return {
             "descriptors": sum(1 for _ in (folder / "fd").iterdir()),
             "threads": sum(1 for _ in (folder / "task").iterdir()),

@@ -1,6 +1,6 @@
-"""A job that is broken on purpose: its processes, its etcd, and the network between them.
+"""A local job that accepts faults in its processes, in its etcd and in the network between them.
 
-What the trainers' journals tell says who is well, and so who may be struck next.
+The trainers' journals show which groups are healthy, and therefore which group may be targeted next.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from ftkit.lab.journal import Line
 from ftkit.lab.processes import keepers_of
 
 ETCD = "etcd"
-"""The victim of faults that strike no group, and the machine of etcd and of its proxies."""
+"""The victim name for faults that target no group, and the name of the host of etcd and its proxies."""
 GAUGE_EVERY_S = 5.0
 
 
 def trainer(folder: Path, step_time_s: float, sync_every: int | None = None) -> tuple[object, ...]:
-    """Return what each rank runs: a small model; with `sync_every` it trains locally between two rounds."""
+    """Return the command that each rank runs to train a small model, locally if `sync_every` is set."""
     return (
         *(find_script(), "--width", 32, "--layers", 1, "--context", 32, "--batch-size", 4),
         *("--steps", 10_000_000, "--decay-steps", 10_000, "--eval-every", 0, "--hash-every", 1),
@@ -34,22 +34,22 @@ def trainer(folder: Path, step_time_s: float, sync_every: int | None = None) -> 
 
 
 class ChaosJob(LocalJob):
-    """A local job, and every harm that can be done to it."""
+    """A local job that supports every kind of fault."""
 
     def __init__(self, setup: Setup, *, machines: bool = False, **link: float) -> None:
-        """Start nothing yet; with `machines` each group gets a network namespace, see `netns.missing`.
+        """Prepare the job. With `machines`, each group gets a network namespace (see `netns.missing`).
 
-        `link` says how slow the network between them is, as `Machines` takes it.
+        `link` holds the bandwidth and latency arguments of `Machines`.
         """
         super().__init__(setup)
         self.gauges = Gauges()
         self._machines = Machines((ETCD, *self.names), **link) if machines else None
         self._ways: dict[str, Proxy] = {}
-        """To etcd, one for each group."""
+        """The proxy through which each group reaches etcd."""
         self._next_reading = 0.0
 
     def start(self) -> None:
-        """Start etcd and all groups; with machines, this thread moves to that of etcd for good."""
+        """Start etcd and all groups. With `machines`, this thread permanently enters etcd's namespace."""
         host = "127.0.0.1"
         if self._machines is not None:
             self._ends.enter_context(self._machines)
@@ -62,7 +62,7 @@ class ChaosJob(LocalJob):
             self.start_again(name)
 
     def start_again(self, name: str) -> None:
-        """Start a group behind its own way to etcd."""
+        """Start a group that reaches etcd through its own proxy."""
         if self._machines is None:
             self.launch(name, self._ways[name].urls)
         else:
@@ -70,7 +70,7 @@ class ChaosJob(LocalJob):
             self.launch(name, self._ways[name].urls, wrap=wrap, bind=address, advertise=address)
 
     def look(self) -> list[Line]:
-        """Look at the job, and now and then at what its processes use."""
+        """Poll the job, and periodically record the resource usage of its processes."""
         lines, now = super().look(), time.monotonic()
         if now >= self._next_reading:
             self._next_reading = now + GAUGE_EVERY_S
@@ -85,7 +85,7 @@ class ChaosJob(LocalJob):
     # -- faults --------------------------------------------------------------------------------------
 
     def ready_for(self, fault: Fault) -> bool:
-        """Say whether the fault may strike now: never the last one that has the state."""
+        """Return True if the fault may be injected now. The last group that holds the state is spared."""
         newest = self.history.newest()
         return newest is not None and may_strike(
             fault,
@@ -97,18 +97,18 @@ class ChaosJob(LocalJob):
         )
 
     def name_of(self, fault: Fault) -> str:
-        """Return the group that a fault strikes, or `ETCD`."""
+        """Return the name of the group that a fault targets, or `ETCD`."""
         return ETCD if fault.victim < 0 else self.names[fault.victim]
 
     def strike(self, fault: Fault) -> str:
-        """Carry a fault out and return it in words; one that lasts is taken back later."""
+        """Inject a fault and return a description. A lasting fault is undone later."""
         kind, name = fault.kind, self.name_of(fault)
         if TABLE[kind].act:
             return super().strike(fault)
         self.note("fault", kind=kind, replica="" if fault.victim < 0 else name)
         undo: Undo | None
         if kind in PARTITIONS:
-            assert self._machines is not None, "the job runs on machines of its own"
+            assert self._machines is not None, "partitions need network namespaces"
             away = self.names[(len(self.names) + 1) // 2 :] if kind == "part-halves" else (name,)
             near = {*self.names, *(() if kind == "part-data" else (ETCD,))}.difference(away)
             undo = self._machines.cut(away, near)

@@ -1,7 +1,7 @@
-"""Break a job that somebody else runs: find its processes on this machine, and strike by a plan.
+"""Inject planned faults into a job that is already running, by finding its processes on this host.
 
-The members' records in etcd say who they are: host and pid. What is on another host, or cannot be proven to
-be the member, is left alone. Nothing is started again here; that is the job's launcher's affair.
+The member records in etcd give each member's host and pid. A process is left alone if it is on another host
+or cannot be verified to be that member. This module restarts nothing; that is up to the job's launcher.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from ftkit.lab.journal import write
 from ftkit.lab.processes import Victim, keepers_of, variables_of
 
 STEADY_S = 1.0
-"""A quorum that has all members and stood for so long is no recovery any more."""
+"""The seconds for which a quorum must have included all members before the recovery counts as complete."""
 
 
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
-    """The job at one moment, as etcd tells of it, and what that means here."""
+    """A snapshot of the job's membership from etcd, including which members this host can target."""
 
     members: tuple[Record, ...] = ()
-    """In the order of their names."""
+    """The member records, sorted by name."""
     why_not: dict[str, str] = {}
-    """Why the processes of a member are left alone; all others are here, and proven to be their member's."""
+    """The reason why each listed member cannot be targeted. All other members are local and verified."""
     epoch: Quorum = Quorum(id=0, seats=())
-    """That with the number 0 stands for none."""
+    """The current quorum. An id of 0 means that there is none."""
     committed: frozenset[object] = frozenset()
-    """The incarnations that have committed in the quorum, as their statistics tell, some seconds late."""
+    """The incarnations (process instances) that have committed in this quorum; it lags by a few seconds."""
 
     @property
     def training(self) -> set[str]:
@@ -49,7 +49,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def holding(self) -> set[str]:
-        """The members of the quorum that hold the state for sure: they had it, or have committed since."""
+        """The quorum members known to hold the state: they entered with it, or have committed since."""
         newest = max((seat.version for seat in self.epoch.seats), default=None)
         return self.training & {
             seat.replica_id
@@ -59,7 +59,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def targets(self) -> list[Record]:
-        """The members that may be struck."""
+        """The members that faults may target."""
         return [member for member in self.members if member.replica_id not in self.why_not]
 
     @property
@@ -69,7 +69,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def look(etcd: Etcd, job: str) -> Roster:
-    """Read who is in the job; raise EtcdError when etcd does not answer."""
+    """Read the job's membership from etcd. Raise EtcdError if etcd does not respond."""
     found = read(etcd, job)
     quorum = found.quorum or Roster().epoch
     return Roster(
@@ -81,7 +81,7 @@ def look(etcd: Etcd, job: str) -> Roster:
 
 
 def why_not(member: Record, job: str) -> str:
-    """Say why a member's processes must be left alone; empty when they are here, and proven to be its own."""
+    """Return the reason why a member cannot be targeted, or "" if its process is local and verified."""
     here = socket.gethostname()
     if member.host != here:
         return f"it is on {member.host}, not on {here}"
@@ -98,22 +98,22 @@ def why_not(member: Record, job: str) -> str:
 
 @dataclass
 class Live:
-    """A running job and what is being done to it."""
+    """A running job and the faults that are active in it."""
 
     etcd: Etcd
     job: str
     keep: int = 1
-    """Never strike when fewer members than this, that hold the state, would go on training."""
+    """The minimum number of members that must hold the state and keep training after a fault."""
     journal: Path | None = None
-    """Append a line per fault to this file, for `ftkit verify`."""
+    """The file to which a line is appended for each fault, for `ftkit verify`."""
     roster: Roster = field(default_factory=Roster)
     lasting: Lasting = field(default_factory=Lasting)
     trouble: str = ""
-    """It has none of its own: whoever runs the job sees to it."""
+    """Always empty, because failures of the job are handled by the program that runs it."""
     _settled: tuple[int, float] = (0, 0.0)
 
     def look(self) -> Roster:
-        """Take back what is due, and read who is in the job: what it was, while etcd does not answer."""
+        """Undo expired faults and return the job's roster, or the last known one if etcd is unavailable."""
         self.lasting.take_back()
         with contextlib.suppress(EtcdError):
             self.roster = look(self.etcd, self.job)
@@ -123,7 +123,7 @@ class Live:
         return self.roster
 
     def ready_for(self, fault: Fault) -> bool:
-        """Say whether the fault may strike now: enough members that hold the state must go on."""
+        """Return True if the fault may be injected now. Enough members that hold the state must remain."""
         targets, suffering = self.roster.targets, self.lasting.victims
         if not targets or (fault.victim < 0 and suffering):
             return False
@@ -138,10 +138,10 @@ class Live:
         )
 
     def strike(self, fault: Fault) -> str:
-        """Carry a fault out and return what was done, in words."""
+        """Inject a fault and return a description of it."""
         kind, targets = fault.kind, self.roster.targets
         if kind not in FROM_OUTSIDE:
-            raise ConfigError(f"{kind} can only be done to a job that scripts/chaos.py has started")
+            raise ConfigError(f"{kind} can only be injected into a job that scripts/chaos.py has started")
         chosen = targets if fault.victim < 0 else [targets[fault.victim % len(targets)]]
         if TABLE[kind].act:
             target = chosen[0]

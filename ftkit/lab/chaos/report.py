@@ -1,4 +1,4 @@
-"""The outcome of a run of faults, and how it is told. Pure."""
+"""The result of a chaos run, and pure functions that format it."""
 
 from __future__ import annotations
 
@@ -28,43 +28,43 @@ class ChaosReport(msgspec.Struct, kw_only=True):
     seconds: float
     num_skipped: int
     begun: float
-    """When the faults began; the clock of `strikes`."""
+    """The time at which the fault plan started, on the same clock as `strikes`."""
     strikes: list[Strike]
     commits: list[float]
-    """When each step of the surviving lineage was committed, seconds after `begun`."""
+    """The commit time of each step in the surviving lineage, in seconds after `begun`."""
     growth: list[Growth]
     etcd_bytes: list[int]
-    """Size of etcd's database before the first fault and after the last."""
+    """The size of etcd's database before the first fault and after the last."""
     leaks: list[str] = []
-    """What did not stay flat."""
+    """A description of each resource that grew by more than its limit."""
     verdict: Judgement
     folder: str
 
 
 def as_bars(report: ChaosReport) -> str:
-    """Return the pace as a line of blocks, as high as without faults at most, and mark the faults."""
+    """Return a text bar chart of steps per second, capped at the fault-free rate, with faults marked."""
     num = max(1, min(COLUMNS, int(report.seconds)))
     unit, top = report.seconds / num or 1.0, report.fault_free_steps_per_s or 1.0
     commits = Counter(int(at / unit) for at in report.commits)
     faults = {min(num - 1, int((strike.at - report.begun) / unit)) for strike in report.strikes}
     bars = "".join(BLOCKS[min(8, round(8 * commits[i] / unit / top))] for i in range(num))
     marks = "".join("^" if i in faults else " " for i in range(num))
-    return f"steps/s, full height {top:.1f}, {unit:.1f} s a column, ^ a fault:\n  {bars}\n  {marks}"
+    return f"steps/s, full height {top:.1f}, {unit:.1f} s per column, ^ marks a fault:\n  {bars}\n  {marks}"
 
 
 def as_text(report: ChaosReport) -> str:
-    """Return the report as a person reads it."""
+    """Format the report as human-readable text."""
     lines = [f"  {s.longest_pause_s:6.2f} s  {s.text}" for s in report.strikes]
-    lines = ["longest pause of the others after each fault:", *lines, judge.as_text(report.verdict)]
+    lines = ["longest pause of a survivor after each fault:", *lines, judge.as_text(report.verdict)]
     if report.growth:
         most = [f"{max(getattr(g, what) for g in report.growth)} {unit}" for what, unit in UNITS.items()]
-        lines.append(f"most growth of one of {len(report.growth)} processes that lived on: {', '.join(most)}")
+        lines.append(f"largest growth among {len(report.growth)} long-running processes: {', '.join(most)}")
     sizes = " and then ".join(f"{size // 1024} KiB" for size in report.etcd_bytes)
-    lines.append(f"database of etcd: {sizes}")
+    lines.append(f"etcd database size: {sizes}")
     lines += [f"  FAILED  {leak}" for leak in report.leaks]
     if report.num_skipped:
         lines.append(f"{report.num_skipped} faults of the plan were not reached in time")
-    pace = f"{report.fault_free_steps_per_s:.1f} a second before"
+    pace = f"{report.fault_free_steps_per_s:.1f} steps/s before the faults"
     lines.append(
         f"goodput {100 * report.goodput:.1f} %: {report.steps} steps in {report.seconds:g} s, {pace}"
     )

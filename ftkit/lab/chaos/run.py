@@ -1,4 +1,4 @@
-"""Run a job, carry a plan of faults out on it, end it, and judge what its logs tell."""
+"""Start a job, execute a fault plan on it, stop it, and check its journals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ftkit.lab.oracle.survivors import longest_pauses, pauses
 
 
 def say(text: str) -> None:
-    """Tell of progress."""
+    """Print a timestamped progress message to stderr."""
     print(f"{time.strftime('%H:%M:%S')}  {text}", file=sys.stderr, flush=True)
 
 
@@ -31,9 +31,9 @@ def play(
     max_pause_s: float,
     min_goodput: float,
 ) -> ChaosReport:
-    """Run the job, break it for some `seconds`, end it and judge it.
+    """Run a job, inject faults for `seconds` seconds, stop the job, and return the checked result.
 
-    Its speed in the `calm_s` before, without faults, is the measure of its goodput.
+    Goodput is relative to the job's speed during the `calm_s` fault-free seconds before the first fault.
     """
     with job:
         job.start()
@@ -43,7 +43,7 @@ def play(
         job.wait(lambda: time.monotonic() >= calm_from + calm_s, 2 * calm_s)
         begun = time.monotonic()
         rate = len(_commits(job, calm_from, begun)) / calm_s
-        say(f"calm: {rate:.1f} steps/s; now up to {len(faults)} faults")
+        say(f"{rate:.1f} steps/s without faults; now injecting up to {len(faults)} faults")
         etcd_bytes = [job.etcd.db_bytes()]
         strikes, skipped = run_faults(job, faults, seconds=seconds, patience_s=patience_s, say=say)
         until = time.monotonic()
@@ -79,7 +79,7 @@ def play(
 
 
 def _commits(job: ChaosJob, since: float, until: float) -> list[float]:
-    """Return when the steps that lived on were committed, in seconds after `since`."""
+    """Return the commit times of the steps in the surviving lineage, in seconds after `since`."""
     return [
         round(step.monotonic - since, 2) for step in job.history.lineage() if since <= step.monotonic < until
     ]

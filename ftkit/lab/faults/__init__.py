@@ -1,1 +1,1 @@
-"""What can be done to a job: to its processes, from inside of a step, to etcd, to the network."""
+"""Faults that can be injected into a job: into its processes, inside a step, into etcd or the network."""

@@ -1,11 +1,11 @@
-"""Run a training script so that it can be told to fail in a chosen phase of a step.
+"""Run a training script so that a fault can be injected in a chosen phase of a step.
 
     python -m ftkit.lab.faults.inside --orders DIR train.py --lr 0.1
     ftkit launch --groups 3 -- -m ftkit.lab.faults.inside --orders DIR train.py --lr 0.1
 
-The script is run as it is. torch's own global hooks tell where forward, backward and the optimizer are, the
-timeline and the marks that the trainer writes for its keeper tell the rest. Without an order (see `orders`)
-nothing happens.
+The script runs unmodified. Global torch hooks detect the forward pass, the backward pass and the optimizer
+step. The other phases are detected from the timeline and from the progress that the trainer reports to its
+keeper. Nothing happens until an order, which is a file that requests a fault, appears in DIR (see `orders`).
 """
 
 from __future__ import annotations
@@ -42,22 +42,23 @@ SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 
 
 class Injected(RuntimeError):
-    """The exception that an order asks for; no code should catch it by name."""
+    """The exception that a `raise` order injects. No code should catch it by name."""
 
 
 class Saboteur:
-    """Carries out the orders for one trainer."""
+    """The fault injector that executes the orders for one trainer."""
 
     def __init__(self, orders: Orders, replica: str, journal: Path | None) -> None:
-        """Each fault is noted in `journal`, for the oracle."""
+        """Create an injector that logs each fault to `journal`, for the history checker."""
         self._orders = orders
         self._replica = replica
         self._journal = journal
         self._hooked: set[int] = set()
-        orders.done(replica)  # one that a predecessor had taken, when something else killed it
+        # Clear any order that the previous process took before something else killed it.
+        orders.done(replica)
 
     def install(self) -> None:
-        """Hook into torch and into the trainer's marks, for the rest of the process's life."""
+        """Install hooks in torch and in the trainer's progress reporting. They are never removed."""
         torch.nn.modules.module.register_module_forward_pre_hook(self._forward)
         torch.nn.modules.module.register_module_forward_hook(self._hook_parameters)
         register_optimizer_step_pre_hook(self._update)
@@ -68,14 +69,14 @@ class Saboteur:
         self._after(Handover, "taken", lambda *_: "merge")
 
     def _after(self, owner: type, name: str, phase_of: Callable[..., str]) -> None:
-        """Enter a phase after each call of a method; its arguments tell which, if any."""
+        """Patch a method to enter a phase after each call. `phase_of` maps the arguments to the phase."""
         method: Callable[..., None] = getattr(owner, name)
 
-        def told(this: object, *args: object, **kwargs: object) -> None:
+        def patched(this: object, *args: object, **kwargs: object) -> None:
             method(this, *args, **kwargs)
             self.enter(phase_of(*args))
 
-        setattr(owner, name, told)
+        setattr(owner, name, patched)
 
     # -- where the training thread is ----------------------------------------------------------------
 
@@ -84,14 +85,14 @@ class Saboteur:
             self.enter("forward")
 
     def _hook_parameters(self, module: torch.nn.Module, *_: object) -> None:
-        """After a forward: before it a unit of FSDP2 holds shards, which autograd never sees."""
+        """Add gradient hooks after forward; before it, FSDP2 modules hold shards that autograd never sees."""
         for parameter in module.parameters(recurse=False):
             if id(parameter) not in self._hooked and parameter.requires_grad:
                 self._hooked.add(id(parameter))
                 parameter.register_hook(self._backward)  # type: ignore[no-untyped-call]
 
     def _backward(self, gradient: torch.Tensor) -> torch.Tensor | None:
-        """Before the gradient is accumulated, and so before it is averaged."""
+        """Corrupt a gradient if an order requests it, before the gradient is accumulated and averaged."""
         order = self.enter("backward")
         if order is None or order.act not in ("nan", "flip-bit"):
             return None
@@ -110,10 +111,10 @@ class Saboteur:
         if order is not None and order.act == "corrupt":
             flip(optimizer.param_groups[0]["params"][0], order.chance)
 
-    # -- what is done there --------------------------------------------------------------------------
+    # -- fault injection --- --------------------------------------------------------------------------
 
     def enter(self, phase: str) -> Order | None:
-        """Carry out the order for this phase, if there is one; return it, or raise Injected if it says so."""
+        """Execute and return the order for this phase, if there is one. A `raise` order raises Injected."""
         order = self._orders.take(self._replica, phase)
         if order is not None and order.act == "kill" and order.chance:
             threading.Timer(order.chance * PHASES[phase], self._carry_out, [order]).start()
@@ -122,23 +123,23 @@ class Saboteur:
         return order
 
     def _carry_out(self, order: Order) -> None:
-        """Do it, and write it down before: who dies of it cannot be found without its cause."""
+        """Log the fault and then inject it, so that the journal never shows a death without its cause."""
         kind = "SIGKILL" if order.act == "kill" else order.act
-        logger.warning("told to fail: %s in %s", kind, order.phase)
+        logger.warning("injecting fault %s in phase %s", kind, order.phase)
         write(self._journal, "fault", kind=kind, phase=order.phase, replica=self._replica, pid=os.getpid())
         self._orders.done(self._replica)
         if order.act == "raise":
-            raise Injected(f"told to fail in {order.phase}")
+            raise Injected(f"injected failure in {order.phase}")
         if order.act == "hang":
             time.sleep(order.lasting)
         elif order.act == "hold-gil":
-            ctypes.PyDLL(None).usleep(int(order.lasting * 1e6))  # PyDLL keeps the GIL
+            ctypes.PyDLL(None).usleep(int(order.lasting * 1e6))  # PyDLL does not release the GIL.
         elif order.act in SIGNALS:
             os.kill(os.getpid(), SIGNALS[order.act])
 
 
 def flip(tensor: torch.Tensor, chance: float) -> None:
-    """Flip a bit of a tensor's first element, in place; of a float32's fraction, so that training goes on."""
+    """Flip a bit of a tensor's first element in place: a float32 mantissa bit, so training continues."""
     bit = int(chance * 22)
     with torch.no_grad():
         data = tensor.detach().reshape(-1)[:1].view(torch.uint8)
@@ -146,17 +147,17 @@ def flip(tensor: torch.Tensor, chance: float) -> None:
 
 
 def main(argv: list[str]) -> dict[str, Any]:
-    """Install the saboteur and run the script in this process; returns the script's globals."""
+    """Install the fault injector, run the script in this process, and return the script's globals."""
     parser = argparse.ArgumentParser(
         prog="python -m ftkit.lab.faults.inside",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--orders", type=Path, required=True, metavar="DIR", help="where orders come from")
-    parser.add_argument("--journal", type=Path, metavar="FILE", help="append a line per fault to it")
+    parser.add_argument("--orders", type=Path, required=True, metavar="DIR", help="folder of fault orders")
+    parser.add_argument("--journal", type=Path, metavar="FILE", help="append a line per fault to FILE")
     parser.add_argument("script", help="the training script")
-    parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help="its own arguments")
+    parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")
     args = parser.parse_args(argv)
     Saboteur(Orders(args.orders), Settings.resolve().replica_id, args.journal).install()
     sys.argv = [args.script, *args.rest]

@@ -1,10 +1,10 @@
-"""Machines of a job as network namespaces on this one, and what lies between them: slow, or parted.
+"""Simulate the hosts of a job with network namespaces, on a network that can be slow or partitioned.
 
-Each machine has an interface in it, and a thread of this process carries the packets from one to the other.
-So it holds for all that machines tell each other, gloo's own connections included. Between parted machines
-packets are lost in silence, as by a broken switch: nobody is told, connections stay open. It needs root's
-rights, iproute2 and a kernel with TUN devices; `missing` says what is not there. This machine's interfaces
-and routes are not touched.
+Each namespace has one interface, and a thread of this process forwards packets between them. The simulation
+therefore affects all traffic between hosts, including gloo's own connections. Across a partition, packets are
+silently dropped, as by a broken switch: no error is reported and connections stay open. This needs root
+privileges, iproute2 and a kernel with TUN devices; `missing` reports what is unavailable. The interfaces and
+routes of the real host are not changed.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ _DEVICE = "/dev/net/tun"
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 _INTERFACE = "e0"
 _MTU = 9000
-"""Large packets, so that carrying them costs little of the processors that the machines share."""
+"""A large MTU, so that forwarding takes little of the CPU time that the simulated hosts share."""
 _QUEUE_S = 0.1
-"""What would have to wait longer than this to be sent is lost, as in a router whose memory is full."""
+"""The longest time that a packet may be queued. Beyond it, packets are dropped, as by a full router."""
 
 
 def missing() -> str:
-    """Say why there can be no such machines here; empty when there can."""
+    """Return the reason why hosts cannot be simulated here, or an empty string if they can."""
     if sys.platform != "linux":
-        return "network namespaces are Linux's"
+        return "network namespaces are available only on Linux"
     if shutil.which("ip") is None:
-        return "there is no `ip` (iproute2)"
+        return "the `ip` command (iproute2) is not installed"
     if os.geteuid() != 0:
-        return "network namespaces need root's rights"
+        return "network namespaces need root privileges"
     try:
         with Machines(("a",)):
             return ""
@@ -57,19 +57,19 @@ def missing() -> str:
 
 
 def _open() -> int:
-    """Make an interface in the namespace of the calling thread; return what its packets are read from."""
+    """Create a TUN interface in the calling thread's namespace, and return its file descriptor."""
     fd = os.open(_DEVICE, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", _INTERFACE.encode(), _IFF_TUN | _IFF_NO_PI))
     return fd
 
 
 class Machines:
-    """Namespaces that stand for machines; a context manager.
+    """A set of network namespaces that simulate hosts. Use it as a context manager.
 
     Args:
-        hosts: their names, at most 250.
-        bytes_per_s: what each machine can send in a second.
-        delay_s: how long a packet travels, each way.
+        hosts: The names of the hosts, at most 250.
+        bytes_per_s: The outgoing bandwidth of each host.
+        delay_s: The one-way latency of a packet.
     """
 
     def __init__(self, hosts: Sequence[str], *, bytes_per_s: float = math.inf, delay_s: float = 0.0) -> None:
@@ -77,12 +77,12 @@ class Machines:
         self._bytes_per_s, self._delay_s = bytes_per_s, delay_s
         self._run = uuid.uuid4().hex[:8]
         self._cuts: list[tuple[frozenset[bytes], frozenset[bytes]]] = []
-        """Two sides each, whose addresses do not reach each other."""
+        """The active partitions, each a pair of address sets that cannot reach each other."""
         self._closed = False
         self._ready: Future[None] = Future()
         self._thread = threading.Thread(target=self._carry, name="machines' network", daemon=True)
         self.num_bytes = 0
-        """Bytes carried so far, in all directions."""
+        """The number of bytes forwarded so far, in all directions."""
 
     def __enter__(self) -> Machines:
         try:
@@ -104,7 +104,7 @@ class Machines:
         self.close()
 
     def close(self) -> None:
-        """Delete all namespaces and their interfaces; processes in them are the caller's to end."""
+        """Delete all namespaces and their interfaces. The caller must stop any processes in them."""
         self._closed = True
         if self._thread.is_alive():
             self._thread.join()
@@ -120,11 +120,11 @@ class Machines:
         return f"10.64.0.{self._hosts.index(host) + 1}"
 
     def command(self, host: str, *words: str) -> list[str]:
-        """Return the command line that runs a program on a machine; its pid is the program's."""
+        """Return the command line that runs a program on a host. The program keeps the command's pid."""
         return ["ip", "netns", "exec", self._namespace(host), *words]
 
     def enter(self, host: str) -> None:
-        """Move this thread, and all that it starts from now on, to a machine; there is no way back."""
+        """Move this thread, and everything that it starts later, to a host. This cannot be undone."""
         with open(f"/run/netns/{self._namespace(host)}", "rb") as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET) != 0:
                 raise ConfigError(f"cannot enter the namespace of {host}: {os.strerror(ctypes.get_errno())}")
@@ -132,7 +132,7 @@ class Machines:
     # -- partitions ------------------------------------------------------------------------------------
 
     def cut(self, side: Iterable[str], other: Iterable[str]) -> Undo:
-        """Let nothing pass between two sides; return what takes it back. Cuts may overlap."""
+        """Drop all packets between two sides, and return a function that undoes that. Cuts may overlap."""
         cut = self._addresses(side), self._addresses(other)
         self._cuts = [*self._cuts, cut]
 
@@ -142,13 +142,13 @@ class Machines:
         return take_back
 
     def part(self, *sides: Sequence[str]) -> None:
-        """Part the network into sides that cannot reach each other; who is not named reaches all."""
+        """Partition the network into sides that cannot reach each other. Unlisted hosts reach all sides."""
         self.join()
         for side, other in itertools.combinations(sides, 2):
             self.cut(side, other)
 
     def join(self) -> None:
-        """Make the network whole again."""
+        """Remove all partitions."""
         self._cuts = []
 
     def _addresses(self, hosts: Iterable[str]) -> frozenset[bytes]:
@@ -166,9 +166,9 @@ class Machines:
         except (OSError, ConfigError) as error:
             self._ready.set_exception(ConfigError(f"{_DEVICE}: {error}"))
         free_at = dict.fromkeys(fds.values(), 0.0)
-        """When all that a machine has sent so far has left it."""
+        """For each host, the time at which its send queue will be empty."""
         on_the_way: list[tuple[float, int, bytes]] = []
-        """When a packet arrives, its number, and itself."""
+        """A heap of the packets in flight, as (arrival time, sequence number, packet)."""
         numbers = itertools.count()
         while not self._closed:
             wait_s = min(0.1, max(0.0, on_the_way[0][0] - time.monotonic())) if on_the_way else 0.1
@@ -185,11 +185,11 @@ class Machines:
             os.close(fd)
 
     def _deliver(self, packet: bytes, fds: dict[bytes, int]) -> None:
-        source, target = packet[12:16], packet[16:20]  # of an IPv4 header
+        source, target = packet[12:16], packet[16:20]  # These are the address offsets of an IPv4 header.
         lost = any({source, target} & a and {source, target} & b for a, b in self._cuts)
         if target in fds and not lost:
             self.num_bytes += len(packet)
-            with contextlib.suppress(OSError):  # its buffer is full, or the interface is down
+            with contextlib.suppress(OSError):  # The receiver's buffer is full, or its interface is down.
                 os.write(fds[target], packet)
 
 

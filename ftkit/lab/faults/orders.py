@@ -1,6 +1,7 @@
-"""What is to happen inside of a trainer: a file per replica group, taken by the trainer that carries it out.
+"""Request a fault inside a trainer through an "order": a file per replica group that its trainer consumes.
 
-The file outlives its reader: an order for a newcomer waits for the next process of that name. Without torch.
+The file outlives the process, so an order for a joining replica waits for the next process with that name.
+This module does not import torch.
 """
 
 from __future__ import annotations
@@ -28,34 +29,35 @@ PHASES = {
     "round": 0.002,
     "merge": 0.001,
 }
-"""Where a trainer can be told to fail, and about how long that lasts with a small model, seconds.
+"""The phases in which a fault can be injected, with their approximate seconds for a small model.
 
-`update` is the optimizer's step after the vote, `updated` its end; `closing` begins when the quorum that
-follows the running one is known, `want` when a ticket is asked for, `meeting` when a quorum is published,
-`heal` when a state is served or received. Of local training: `snapshot` when a round copies what was learnt,
-`round` when it is summed over the members, `merge` when its result is in the model."""
+`update` is the optimizer step after the vote, and `updated` is its end. `closing` begins when the next quorum
+is known, `want` when a join request is made, `meeting` when a quorum is published, and `heal` when state is
+sent or received. In local training, `snapshot` is when a round copies the local progress, `round` is when
+that is summed over the members, and `merge` is when the result has been applied to the model.
+"""
 
 ACTS = ("kill", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """One act, in the next phase of that name."""
+    """A request to perform one action the next time that the trainer enters a phase."""
 
     act: str
     phase: str
     chance: float = 0.0
-    """From 0 to 1, the moment in the phase at which it kills, or the bit that is flipped."""
+    """A number from 0 to 1 that selects the moment of a kill within the phase, or the bit to flip."""
     lasting: float = 0.0
-    """How long it hangs, or holds the GIL, seconds."""
+    """The number of seconds for which the trainer hangs or holds the GIL."""
 
     def __post_init__(self) -> None:
-        """Refuse what no trainer could carry out."""
+        """Reject an unknown action or phase."""
         if self.act not in ACTS or self.phase not in PHASES:
-            raise ValueError(f"no order to {self.act!r} in {self.phase!r}")
+            raise ValueError(f"invalid order: unknown action {self.act!r} or phase {self.phase!r}")
 
 
 class Orders:
-    """The folder through which orders go."""
+    """The folder through which orders are passed to trainers."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -64,15 +66,16 @@ class Orders:
         return self._folder / f"{replica}.{state}"
 
     def give(self, replica: str, order: Order) -> None:
-        """Tell the trainer of a replica group what to do; an order that still waits is replaced."""
+        """Write an order for the trainer of a replica group, replacing any pending order."""
         new = self._path(replica, "new")
         new.write_bytes(msgspec.json.encode(order))
         new.replace(self._path(replica))
 
     def take(self, replica: str, phase: str) -> Order | None:
-        """Return the order for this phase to the first process that asks; `done` must follow."""
+        """Claim the order for this phase, if any. Only one process gets it, and must then call `done`."""
         if not os.access(f"{self._folder}/{replica}.order", os.F_OK):
-            return None  # as in almost every phase of every step, of which benchmarks take the time
+            # Keep this path fast: it runs in almost every phase of every step, including in benchmarks.
+            return None
         path = self._path(replica)
         with contextlib.suppress(FileNotFoundError):
             order = msgspec.json.decode(path.read_bytes(), type=Order)
@@ -82,7 +85,7 @@ class Orders:
         return None
 
     def done(self, replica: str) -> None:
-        """Say that an order is being carried out in this moment."""
+        """Mark the claimed order of a replica group as executed, just before the fault takes effect."""
         self._path(replica, "taken").unlink(missing_ok=True)
 
     def waiting(self) -> set[str]:
@@ -91,6 +94,6 @@ class Orders:
 
 
 def order_for(fault: Fault) -> Order:
-    """Return the order that carries a fault out inside of a trainer."""
+    """Return the order that injects a fault inside a trainer."""
     kind = TABLE[fault.kind]
     return Order(act=str(kind.act), phase=kind.phase, chance=fault.chance, lasting=fault.lasting)

@@ -1,6 +1,6 @@
-"""Decide which faults strike whom and when: a pure function of a seed, so that a bad night can be replayed.
+"""Plan which faults hit which group and when, as a pure function of a seed so that a run can be replayed.
 
-It knows neither processes nor clocks; `job` and `live` carry a plan out.
+This module uses neither processes nor clocks; `job` and `live` execute a plan.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     """One fault of a plan."""
 
     at: float
-    """Seconds since the faults began; the runner may have to wait longer."""
+    """The earliest time of the fault, in seconds from the start of the plan. The runner may wait longer."""
     kind: str
     victim: int = -1
-    """Number of the replica group; -1: etcd, or all groups."""
+    """The index of the targeted replica group, or -1 for etcd or all groups."""
     lasting: float = 0.0
-    """Seconds until the fault is taken back (SIGCONT, etcd's new start, the network's repair)."""
+    """The seconds until the fault is undone (by SIGCONT, by restarting etcd or by repairing the network)."""
     chance: float = 0.0
-    """From 0 to 1, what else is left to the seed: the bit, the moment inside a phase, which etcd server."""
+    """A random number from 0 to 1 that selects the bit, the moment within a phase, or the etcd server."""
     calm: bool = True
-    """Wait until all replica groups train together; otherwise strike in the middle of a recovery."""
+    """Whether to wait until all groups train together. If False, the fault may interrupt a recovery."""
 
     def __str__(self) -> str:
         whom = "" if self.victim < 0 else f" group {self.victim}"
@@ -45,20 +45,23 @@ def plan(
     kinds: Sequence[str] = DEFAULT,
     turmoil: float = 0.25,
 ) -> list[Fault]:
-    """Return the faults of a run, in the order of time; equal arguments give equal plans.
+    """Return the faults of a run in chronological order. Equal arguments give equal plans.
 
-    Each kind comes once before any comes again. `every_s` is the mean time between two faults, `turmoil` the
-    share of faults that do not wait until the job has got over the last one. No plan is a ConfigError.
+    Every kind occurs once before any kind repeats. `every_s` is the mean time between two faults. `turmoil`
+    is the fraction of faults that do not wait for the job to recover from the previous fault. Invalid
+    arguments raise ConfigError.
     """
     unknown = sorted(set(kinds) - set(ALL))
     if unknown or not kinds:
-        raise ConfigError(f"unknown kinds of faults: {unknown or 'none given'}; there are {', '.join(ALL)}")
+        raise ConfigError(f"unknown kinds of faults: {unknown or 'none given'}; choose from {', '.join(ALL)}")
     if groups < 1 or every_s <= 0 or seconds < 0 or lease_ttl <= 0 or not 0 <= turmoil <= 1:
-        raise ConfigError(f"no plan for {groups=}, {seconds=}, {every_s=}, {lease_ttl=}, {turmoil=}")
+        raise ConfigError(
+            f"cannot make a plan for {groups=}, {seconds=}, {every_s=}, {lease_ttl=}, {turmoil=}"
+        )
     if groups <= 2:
         kinds = [k for k in kinds if k not in TAKES_TWO]
         if not kinds:
-            raise ConfigError(f"{', '.join(TAKES_TWO)} take out two groups: give --groups 3")
+            raise ConfigError(f"{', '.join(TAKES_TWO)} take out two groups: use --groups 3")
     rng = random.Random(seed)
     faults: list[Fault] = []
     deck: list[str] = []
@@ -68,7 +71,8 @@ def plan(
             deck = list(dict.fromkeys(kinds))
             rng.shuffle(deck)
         kind = deck.pop()
-        # All are drawn for each fault, so that one of them does not shift all that follow.
+        # Draw every value for every fault, so that one fault's kind does not shift the values of later
+        # faults.
         victim, length, unrest, gap = rng.randrange(groups), rng.random(), rng.random(), rng.uniform(0.4, 1.6)
         chance = rng.random()
         lengths = {
@@ -83,8 +87,8 @@ def plan(
                 victim=victim if TABLE[kind].whom else -1,
                 lasting=round(lengths.get(TABLE[kind].lasts, 0.0), 6),
                 chance=round(chance, 6),
-                # A wiped etcd is refilled by members that run: some must, and half of them go on after a
-                # partition. A source dies after another member.
+                # Some faults need a healthy job: running members must repopulate a wiped etcd, half of the
+                # members must continue after a partition, and a state source is killed after another member.
                 calm=unrest >= turmoil or kind in ("etcd-wipe", "part-halves", *TAKES_TWO),
             )
         )
@@ -95,10 +99,10 @@ def plan(
 def may_strike(
     fault: Fault, victim: str, *, steady: bool, suffering: Set[str], holding: Set[str], keep: int
 ) -> bool:
-    """Say whether a fault may strike now.
+    """Return True if a fault may be injected now.
 
-    A calm one waits until the job is `steady`; nobody is struck who still is `suffering`; and when it takes a
-    group out for a while, enough of those who are `holding` the state must go on.
+    A `calm` fault waits until the job is `steady`. A group that is still `suffering` from a fault gets no
+    second one. If the fault takes a group out, at least `keep` of the groups `holding` the state must remain.
     """
     if (fault.calm and not steady) or victim in suffering:
         return False

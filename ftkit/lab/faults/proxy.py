@@ -1,7 +1,7 @@
-"""A TCP proxy that treats what passes through it as badly as it is told to.
+"""A TCP proxy that injects network faults into the traffic that it forwards.
 
-Put it in front of etcd, of a transport source, or of anything else that speaks TCP. One thread runs all
-connections; what it does may be changed at any time and holds for connections that exist already.
+Put it in front of etcd, a transport source or any other TCP server. One thread serves all connections. The
+network conditions (`Weather`) can be changed at any time, and also apply to existing connections.
 """
 
 from __future__ import annotations
@@ -22,50 +22,50 @@ from ftkit.lab.faults.strikes import Undo
 
 _CHUNK = 1 << 16
 _AHEAD = 32
-"""Chunks that are read before the first of them is due."""
+"""The maximum number of chunks that are read ahead while an earlier chunk is delayed."""
 _LOOK_S = 0.01
-"""How often the weather is looked at while nothing may pass."""
+"""The seconds between two checks of the network conditions while data is held back."""
 
 Arrivals = asyncio.Queue[tuple[float, bytes]]
-"""What came, each piece with its time; an empty one at the end."""
+"""A queue of received chunks with their arrival times. An empty chunk marks the end of the stream."""
 
 
 class Weather(msgspec.Struct, frozen=True, kw_only=True):
-    """What happens to what passes; an answer's bytes are counted per connection, from the last change on."""
+    """The network conditions of a proxy. Response bytes are counted per connection since the last change."""
 
     delay_s: float = 0.0
-    """Each way takes so much longer, seconds."""
+    """The added latency in each direction, in seconds."""
     bytes_per_s: float = 0.0
-    """Each connection and direction carries no more than this; 0: as much as there is."""
+    """The bandwidth limit of each connection in each direction, or 0 for no limit."""
     silent: bool = False
-    """Nothing passes; connections stay open and new ones are taken."""
+    """Whether all data is held back. Connections stay open, and new ones are accepted."""
     reset_after: int | None = None
-    """Reset the connection (RST) after so many bytes of the answer."""
+    """The number of response bytes after which the connection is reset (RST)."""
     truncate_after: int | None = None
-    """End the connection in order (FIN) after so many bytes of the answer."""
+    """The number of response bytes after which the connection is closed normally (FIN)."""
     flip_after: int | None = None
-    """Flip one bit, which one is left to the seed, in the byte of the answer with this number."""
+    """The offset of the response byte in which one bit is flipped. The seed selects the bit."""
 
 
 CLEAR = Weather()
 
 
 class Proxy:
-    """Forwards connections to its targets, with one weather for all; a context manager.
+    """A proxy that applies the same network conditions to all of its targets. Use it as a context manager.
 
     Args:
-        targets: each is `host:port` or a URL with both.
-        seed: decides which bits are flipped.
-        host: the address to listen on; the ports are any free ones.
+        targets: The servers to forward to, each as `host:port` or as a URL with a host and a port.
+        seed: The seed that selects which bits are flipped.
+        host: The address to listen on. The proxy picks a free port for each target.
     """
 
     def __init__(self, *targets: str, seed: int = 0, host: str = "127.0.0.1") -> None:
         self.urls: tuple[str, ...] = ()
-        """Those of the targets, with the proxy's addresses in them."""
+        """The URLs of the targets, with their addresses replaced by the proxy's."""
         self.num_connections = 0
-        """Connections taken so far."""
+        """The number of connections accepted so far."""
         self.num_bytes = 0
-        """Bytes passed on so far, in both directions."""
+        """The number of bytes forwarded so far, in both directions."""
         self._rng = random.Random(seed)
         self._weather = CLEAR
         self._writers: set[asyncio.StreamWriter] = set()
@@ -73,9 +73,10 @@ class Proxy:
         for target in targets:
             url = urlsplit(target if "://" in target else f"tcp://{target}")
             if url.hostname is None or url.port is None:
-                raise ValueError(f"a proxy's target is host:port, not {target!r}")
+                raise ValueError(f"a proxy's target must be host:port, not {target!r}")
             listener = socket.create_server((host, 0), backlog=128)
-            # Accepted sockets inherit it. Else a small piece waits 40 ms until another is acknowledged.
+            # Accepted sockets inherit this option. Without it, a small write waits 40 ms for the previous
+            # ACK.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             listeners.append((listener, url.hostname, url.port))
             self.urls += (f"{url.scheme}://{host}:{listener.getsockname()[1]}",)
@@ -95,11 +96,11 @@ class Proxy:
         self.close()
 
     def set(self, weather: Weather) -> None:
-        """Change what happens from now on."""
+        """Apply new network conditions from now on."""
         self._weather = weather
 
     def clear(self) -> None:
-        """Let everything pass again."""
+        """Forward all traffic normally again."""
         self.set(CLEAR)
 
     def reset(self) -> int:
@@ -107,7 +108,7 @@ class Proxy:
         return asyncio.run_coroutine_threadsafe(self._reset(), self._loop).result(10.0)
 
     def strike(self, kind: str, chance: float, lease_ttl: float) -> Undo | None:
-        """Do harm of a kind to the way to etcd; return what takes it back, None when it is over at once."""
+        """Inject a `net-*` fault. Return a function that undoes it, or None if it is instantaneous."""
         if kind == "net-reset":
             self.reset()
             return None
@@ -123,7 +124,7 @@ class Proxy:
         return self.clear
 
     def close(self) -> None:
-        """End all connections and the thread."""
+        """Close all connections and stop the thread."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._closed.set)
             self._thread.join()
@@ -154,7 +155,8 @@ class Proxy:
         writers = {writer}
         reading: list[asyncio.Task[None]] = []
         passing: list[asyncio.Task[None]] = []
-        with contextlib.suppress(OSError, asyncio.CancelledError):  # the target is away; the proxy is closed
+        # The target may be unreachable, or the proxy may be closing.
+        with contextlib.suppress(OSError, asyncio.CancelledError):
             far_reader, far_writer = await asyncio.open_connection(host, port)
             writers.add(far_writer)
             self._writers |= writers
@@ -171,7 +173,7 @@ class Proxy:
             one.close()
 
     async def _pass(self, arrivals: Arrivals, writer: asyncio.StreamWriter, answer: bool) -> None:
-        """Carry one direction of a connection until either side ends it, or the weather does."""
+        """Forward one direction of a connection until either side or an injected fault closes it."""
         weather, num_passed = CLEAR, 0
         while True:
             came, data = await arrivals.get()
@@ -208,7 +210,7 @@ class Proxy:
 
 
 async def _read(reader: asyncio.StreamReader, arrivals: Arrivals) -> None:
-    """Read ahead, so that delays do not add up over what is sent at once."""
+    """Read ahead, so that delays do not accumulate over chunks that were sent together."""
     data = b"begun"
     while data:
         try:
@@ -219,8 +221,8 @@ async def _read(reader: asyncio.StreamReader, arrivals: Arrivals) -> None:
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:
-    """Close with RST."""
-    with contextlib.suppress(OSError):  # it is closed
+    """Close a connection with a TCP reset (RST)."""
+    with contextlib.suppress(OSError):  # The socket is already closed.
         sock = writer.get_extra_info("socket")
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()

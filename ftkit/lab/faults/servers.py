@@ -1,6 +1,6 @@
-"""The etcd of a job that is broken on purpose: one server or three, and every harm that is done to them.
+"""Run the etcd of a chaos job, with one server or three, and inject faults into it.
 
-It carries out and takes back; when and how long is the caller's.
+This module injects and undoes faults; the caller decides when and for how long.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ from ftkit.lab.faults.strikes import Undo
 
 PASSWORD = "chaos"
 QUOTA = 16_000_000
-"""Bytes that the database may have: little, so that it can be filled."""
+"""The size limit of the database in bytes, which is small so that the database can be filled."""
 _FILLER = "/filler/"
 _PIECE = 250_000
 _PIECES = 4 * QUOTA // _PIECE
 
 HARM = {"etcd-restart": EtcdServer.stop, "etcd-wipe": EtcdServer.wipe, "etcd-freeze": EtcdServer.freeze}
-"""What ends or stops a server; all other outages kill it."""
+"""The method that stops or freezes a server for each fault kind. All other outages use SIGKILL."""
 
 
 class Servers(EtcdCluster):
     """One etcd server, or three that form a cluster, on this machine."""
 
     def __init__(self, folder: Path, job: str, *, num: int = 1, auth: bool = False) -> None:
-        """Start nothing yet; with `auth` whoever connects has to prove a password, whose token runs out."""
+        """Prepare the servers. With `auth`, clients need a password and their tokens expire."""
         if num not in (1, 3):
-            raise ConfigError(f"etcd runs on one or three servers here, not {num}")
+            raise ConfigError(f"the number of etcd servers must be 1 or 3, not {num}")
         if auth and not etcdctl_path().is_file():
-            raise ConfigError(f"authentication is switched on with etcdctl, and there is no {etcdctl_path()}")
+            raise ConfigError(f"enabling authentication needs etcdctl, but {etcdctl_path()} is missing")
         self._keys = JobKeys(job)
         self._auth = auth
         self.user = ""
-        """What FTKIT_ETCD_USER has to be; empty without authentication."""
+        """The value that clients need in FTKIT_ETCD_USER, or an empty string without authentication."""
         super().__init__(folder, num, extra=(f"--quota-backend-bytes={QUOTA}", "--auth-token-ttl=2"))
 
     urls = EtcdCluster.endpoints
@@ -60,19 +60,19 @@ class Servers(EtcdCluster):
             self.user = f"root:{PASSWORD}"
 
     def client(self) -> Etcd:
-        """Return a connection to all servers."""
+        """Return a client that is connected to all servers."""
         user, _, password = self.user.partition(":")
         return Etcd(EtcdSettings(endpoints=self.urls, user=user, password=password, timeout_s=3.0))
 
     def db_bytes(self) -> int:
-        """Return the size of the largest database, as the servers tell; 0 when none does."""
+        """Return the largest database size that any server reports, or 0 if no server responds."""
         with self.client() as client:
             return max((s.db_size for s in client.status()), default=0)
 
-    # -- harm ------------------------------------------------------------------------------------------
+    # -- faults ----------------------------------------------------------------------------------------
 
     def strike(self, kind: str, chance: float, replica_id: str = "") -> Undo | None:
-        """Do harm of a kind; return what takes it back, None when nothing is left to take back."""
+        """Inject an etcd or lease fault. Return a function that undoes it, or None if none is needed."""
         if TABLE[kind].lasts == OUTAGE or kind == "etcd-freeze":
             victims = self._victims(kind, chance)
             for server in victims:
@@ -81,7 +81,7 @@ class Servers(EtcdCluster):
         if kind == "etcd-full":
             self._fill()
             return self._make_room
-        # What may find etcd away, after another fault, is then nothing.
+        # An earlier fault may have made etcd unavailable. In that case, these faults do nothing.
         with contextlib.suppress(FtkitError), self.client() as client:
             if kind == "etcd-compact":
                 client.compact(client.list(self._keys.prefix)[1])
@@ -100,13 +100,13 @@ class Servers(EtcdCluster):
         if kind == "etcd-lose-leader":
             with self.client() as client:
                 status = client.status()
-            return [server for server, told in zip(self.servers, status, strict=True) if told.is_leader]
+            return [server for server, state in zip(self.servers, status, strict=True) if state.is_leader]
         return random.Random(chance).sample(self.servers, 1 if kind == "etcd-lose-one" else 2)
 
     def _fill(self) -> None:
-        """Write until etcd refuses; what a busy server does not get done in time is tried no more.
+        """Write until etcd reports that it is full. Writes that time out on a busy server are not retried.
 
-        It counts what it has only at its next commit, and takes all that comes until then.
+        etcd updates its database size only at its next backend commit, and accepts all writes until then.
         """
         with contextlib.suppress(EtcdNoSpace), self.client() as client:
             for number in range(_PIECES):
@@ -121,7 +121,7 @@ class Servers(EtcdCluster):
         reraise=True,
     )
     def _make_room(self) -> None:
-        """Do what the error message advises, until it has succeeded: compact, defragment, disarm."""
+        """Compact, defragment and disarm the alarm, as ftkit's error message advises; retry on errors."""
         with self.client() as client:
             client.delete_prefix(_FILLER)
             client.compact(client.list(_FILLER)[1])
@@ -129,7 +129,7 @@ class Servers(EtcdCluster):
         self._ctl("alarm", "disarm")
 
     def _ctl(self, *words: str, text: str = "") -> None:
-        """Run etcdctl; passwords go through its environment and its input, not through its arguments."""
+        """Run etcdctl. Passwords are passed through its environment and stdin, never as arguments."""
         env = {"ETCDCTL_API": "3"} | ({"ETCDCTL_USER": self.user} if self.user else {})
         command = [str(etcdctl_path()), f"--endpoints={','.join(self.urls)}", "--command-timeout=10s", *words]
         done = subprocess.run(command, input=text.encode(), env=env, capture_output=True, check=False)
@@ -138,7 +138,7 @@ class Servers(EtcdCluster):
 
 
 def _revive(servers: Sequence[EtcdServer]) -> None:
-    """Let servers run again, and wait until they answer."""
+    """Restart or resume servers, and wait until they respond."""
     for server in servers:
         if server.process is None:
             server.start(wait=False)
@@ -149,25 +149,25 @@ def _revive(servers: Sequence[EtcdServer]) -> None:
 
 
 def revoke(etcd: Etcd, member: str) -> None:
-    """Take the lease of a member, given by its key, away: its keys vanish although it lives."""
+    """Revoke the lease of the member with this key, which deletes its keys while it is still running."""
     record = etcd.get(member)
     if record is not None and record.lease:
         etcd.revoke(record.lease)
 
 
 def impossible(kind: str, *, num: int, auth: bool) -> str:
-    """Say why a kind of fault cannot be done to such an etcd; empty when it can."""
+    """Return the reason why a fault kind cannot be injected into such an etcd, or an empty string."""
     if kind in OF_THREE and num < 3:
         return f"{kind} needs three etcd servers (--etcd-servers 3)"
     if kind == "etcd-expire-token" and not auth:
-        return f"{kind} needs an etcd that asks for passwords (--etcd-auth)"
+        return f"{kind} needs an etcd with authentication (--etcd-auth)"
     if kind == "etcd-wipe" and auth:
-        return f"{kind} would delete the users of an etcd that asks for passwords"
+        return f"{kind} would delete the users of an etcd with authentication"
     if kind == "etcd-full" and not etcdctl_path().is_file():
-        return f"{kind} is taken back with etcdctl, and there is no {etcdctl_path()}"
+        return f"{kind} needs etcdctl to undo the fault, but {etcdctl_path()} is missing"
     return ""
 
 
 def etcdctl_path() -> Path:
-    """Return where etcdctl should be: beside etcd."""
+    """Return the expected path of etcdctl, which is in the same folder as etcd."""
     return find_etcd().with_name("etcdctl")

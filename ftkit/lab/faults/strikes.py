@@ -1,4 +1,4 @@
-"""Carry a plan of faults out on a job: each when its time has come and the job may be struck."""
+"""Execute a fault plan on a job, injecting each fault once it is due and the job is ready for it."""
 
 from __future__ import annotations
 
@@ -16,37 +16,37 @@ Undo = Callable[[], object]
 
 
 class Strike(msgspec.Struct, kw_only=True):
-    """A fault that was carried out and what it cost."""
+    """A fault that was injected, and the pause that it caused."""
 
     fault: Fault
     at: float
     text: str
     longest_pause_s: float = 0.0
-    """Of all processes but its victim."""
+    """The longest pause of any process outside the targeted group."""
 
 
 class Lasting:
-    """The faults that still last: each is taken back when its time has come, and all in the end."""
+    """The faults that are still active. Each is undone when it expires, or at the end of the run."""
 
     def __init__(self) -> None:
         self._faults: list[tuple[float, str, Undo | None]] = []
         self.over_at = 0.0
-        """When the last one was taken back."""
+        """The time at which a fault was last undone."""
 
     def __bool__(self) -> bool:
         return bool(self._faults)
 
     @property
     def victims(self) -> set[str]:
-        """Who suffers from one."""
+        """The groups that have an active fault."""
         return {victim for _, victim, _ in self._faults}
 
     def add(self, seconds: float, victim: str, undo: Undo | None) -> None:
-        """Take a fault back after some time; without `undo` it is over by itself then."""
+        """Schedule a fault to be undone after `seconds`. Without `undo`, the fault simply expires then."""
         self._faults.append((time.monotonic() + seconds, victim, undo))
 
     def take_back(self, *, all: bool = False) -> None:
-        """Take back what is due, or everything: nobody may stay frozen."""
+        """Undo the expired faults, or with `all` every fault, so that no process stays frozen."""
         now = time.monotonic()
         due = [fault for fault in self._faults if all or fault[0] <= now]
         self._faults = [fault for fault in self._faults if fault not in due]
@@ -57,19 +57,19 @@ class Lasting:
 
 
 class Breakable(Protocol):
-    """A job to which faults can be done: one of our own (`job`), or somebody else's (`live`)."""
+    """A job that accepts faults: either one that the lab started (`job`) or an external one (`live`)."""
 
     trouble: str
     lasting: Lasting
 
     def look(self) -> object:
-        """See how it is, and take back what is due."""
+        """Refresh the job's status and undo expired faults."""
 
     def ready_for(self, fault: Fault) -> bool:
-        """Say whether the fault may strike now."""
+        """Return True if the fault may be injected now."""
 
     def strike(self, fault: Fault) -> str:
-        """Carry the fault out, and say in words what was done."""
+        """Inject the fault and return a description of it."""
 
 
 def run_faults(
@@ -80,9 +80,9 @@ def run_faults(
     patience_s: float = math.inf,
     say: Callable[[str], None] = lambda _: None,
 ) -> tuple[list[Strike], int]:
-    """Carry a plan out, each fault at its time or as soon as it may; return what was done, and what was not.
+    """Inject each planned fault once it is due and allowed. Return (injected faults, number skipped).
 
-    It ends when all faults are over, or after so many `seconds`.
+    The function returns when all faults are over, or after `seconds`.
     """
     strikes: list[Strike] = []
     todo = list(faults)
