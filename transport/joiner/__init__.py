@@ -1,1 +1,4 @@
-"""What a process does that fetches a state: from whom, which bytes, and whether they are right."""
+"""Fetch a state: choose the sources, request the bytes and verify them.
+
+A source is a process that serves a state. A joiner is a process that fetches that state.
+"""

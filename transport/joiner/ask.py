@@ -1,6 +1,6 @@
-"""Ask one source one thing, and read its refusals.
+"""Send one request to one source, and turn error responses into exceptions.
 
-Knows the routes of a source and what their answers mean; not what is done about them.
+This module knows a source's routes and what its responses mean. The caller decides how to react.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ SMALL_BODY: Final = 1 << 20
 
 
 class NotPublished(Exception):
-    """The source has nothing published at the moment."""
+    """The source has not published any state at the moment."""
 
 
 class OtherLayout(VersionMismatch):
-    """The source serves the right version, but its bytes lie elsewhere than at the reference."""
+    """The source serves the right version, but its byte layout differs from that in the fetch's manifest."""
 
 
 TROUBLE: Final = (NotPublished, Lost, Garbled, SourceError, wire.Stalled)
-"""What may come of asking a source."""
+"""The exceptions that a request to a source can raise."""
 
 
 def ask(
@@ -41,38 +41,38 @@ def ask(
     method: str = "GET",
     wait_s: float = 0.0,
 ) -> Reply:
-    """Send a request; return the head of the answer if it is a good one, else raise what it means."""
+    """Send a request and return the response's status and headers; raise if the status is an error."""
     path = f"/v1/{quote(version, safe='')}/{what}"
     reply = link.request(method, path, headers or {}, patience_s=wait_s)
     if reply.status in (200, 206):
         return reply
     detail = link.read_body(reply, SMALL_BODY)
     if reply.status in (401, 403):
-        raise TokenRefused("it refused the token")
+        raise TokenRefused("the source refused the token")
     if reply.status == 404:
         raise NotPublished
     if reply.status == 412 and "etag" in reply.headers:
-        raise OtherLayout("its state has another layout than that of the other sources")
+        raise OtherLayout("the source's state has a different layout than the other sources' state")
     if reply.status == 412:
         raise _other(detail)
     if reply.status == 503:
-        raise Lost("it is busy")
-    raise Garbled(f"it answered with status {reply.status}")
+        raise Lost("the source is busy")
+    raise Garbled(f"the source responded with HTTP status {reply.status}")
 
 
 def checked_body(link: Link, reply: Reply, limit: int) -> bytes:
-    """Return a body that carries its own checksum."""
+    """Read a response body, verify it against the checksum in its header, and return it."""
     raw = link.read_body(reply, limit)
     if xxhash.xxh3_128_hexdigest(raw) != reply.headers.get(CHECKSUM):
-        raise Garbled("its answer was damaged on the way")
+        raise Garbled("the source's response was corrupted in transit")
     return raw
 
 
 def ask_checksums(link: Link, version: str, what: str, count: int) -> list[bytes]:
-    """Return so many checksums of chunks."""
+    """Request the checksums of `count` chunks from a source and return them."""
     raw = checked_body(link, ask(link, version, what), SMALL_BODY)
     if len(raw) != HASH_BYTES * count:
-        raise Garbled("it sent another number of checksums than asked for")
+        raise Garbled("the source sent a different number of checksums than requested")
     return [raw[at : at + HASH_BYTES] for at in range(0, len(raw), HASH_BYTES)]
 
 
@@ -80,7 +80,7 @@ def _other(detail: bytes) -> VersionMismatch:
     try:
         latest = str(json.loads(detail)["latest"])
     except (ValueError, KeyError, TypeError, RecursionError):
-        return VersionMismatch("it serves another version")
-    error = VersionMismatch(f"it serves version {latest[:200]!r}")
+        return VersionMismatch("the source serves a different version")
+    error = VersionMismatch(f"the source serves version {latest[:200]!r}")
     error.latest = latest
     return error

@@ -1,6 +1,7 @@
-"""Get the checksums of all chunks, while the workers get the bytes.
+"""Download the checksums of all chunks while the workers download the data.
 
-Decides whom to ask: the reference as long as it answers, then any other source that is up.
+The checksums come from the reference (the source that sent the manifest) for as long as it responds, and
+otherwise from any other live source.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ PAUSE_S: Final = 0.05
 
 
 class Auditor:
-    """Owns one connection, over which it asks for checksums."""
+    """The thread that requests checksums, over a connection of its own."""
 
     def __init__(self, context: FetchContext) -> None:
         self.context = context
 
     def run(self) -> None:
-        """Work until all checksums are known or the fetch is over."""
+        """Request checksums until all of them are known or the fetch has ended."""
         link: Link | None = None
         source: Source | None = None
         context = self.context
@@ -54,7 +55,7 @@ class Auditor:
                 self.context.drop_link(link)
 
     def _choose(self) -> Source:
-        """Wait for a source that is up; prefer the reference."""
+        """Wait for a live source and return it, preferring the reference."""
         context = self.context
         while True:
             self.context.check()
@@ -71,8 +72,8 @@ class Auditor:
                 query = f"rows?at={selection.spec(*ledger.bounds(first))}&digest=1"
             digests = ask_checksums(link, self.context.version, query, last - first)
         except (NotPublished, Lost, Garbled, wire.Stalled) as error:
-            # Whether the source is dead is for its workers to find out.
-            logger.info("no checksums from source %s: %r", source.address, error)
+            # The source's workers decide whether the source is dead.
+            logger.info("source %s did not send checksums: %r", source.address, error)
             link.close()
             with self.context.changed:
                 source.audit_failures += 1
@@ -88,4 +89,5 @@ class Auditor:
                 self.context.settle(number, right)
         if not self.context.begun:
             with self.context.changed:
-                self.context.changed.notify_all()  # what is here is compared with these
+                # `Reuse` is waiting to compare local data with these checksums.
+                self.context.changed.notify_all()

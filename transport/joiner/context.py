@@ -1,7 +1,7 @@
-"""What the threads of one fetch share: the sources and how they behave, the ledger, the end.
+"""Hold the state that the threads of one fetch share: the sources, the ledger and the outcome.
 
-Decides when a source is given up and what becomes of a chunk once its checksum is known. Opens no
-connection itself. `FetchContext.changed` guards all fields.
+This module decides when a source is dropped, and what happens to a chunk once its checksum is known. It opens
+no connections itself. `FetchContext.changed` guards all fields.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ from transport.threadpool import Task, ThreadPool
 logger = logging.getLogger(__name__)
 
 MAX_BAD: Final = 2
-"""Chunks with a wrong checksum after which a source is asked no more."""
+"""The number of chunks with a wrong checksum after which a source is dropped."""
 END_WAIT_S: Final = 5.0
 
 
 class Cuttable(Protocol):
-    """What a thread may be waiting for."""
+    """Something that a thread may be blocked on, such as a connection."""
 
     def cut(self) -> None:
-        """End it now; any thread."""
+        """Interrupt the blocked thread immediately. Any thread may call this method."""
 
 
 class Over(Exception):
-    """The fetch is over, for whatever reason; its threads end."""
+    """The fetch has ended, successfully or not, so its threads must exit."""
 
 
 @dataclass(slots=True)
 class Source:
-    """What is known of one source during a fetch."""
+    """The status and statistics of one source during a fetch."""
 
     address: str
     turn: int
     ready: bool = False
-    """It has shown that it holds the version, in the reference's layout."""
+    """True once the source has confirmed that it has the version, in the same layout as the reference."""
     dead: SourceError | None = None
     last: str = "not asked yet"
     num_lost: int = 0
@@ -58,22 +58,22 @@ class Source:
     num_bad: int = 0
     audit_failures: int = 0
     num_busy: int = 0
-    """Connections on which something is being received."""
+    """The number of connections that are currently receiving data from the source."""
     bytes_received: int = 0
     busy_s: float = 0.0
     resume_at: float = 0.0
     peer: Peer | None = None
-    """It is no source of the whole, but a joiner that serves what it has verified."""
+    """Set if this source is another joiner, which serves only the chunks that it has verified."""
 
     def received(self, nbytes: int) -> None:
-        """Note bytes that it has sent."""
+        """Record that the source has sent `nbytes` more bytes."""
         self.bytes_received += nbytes
         if self.dead is None:
             self.last = "was sending"
 
     @property
     def report(self) -> str:
-        """Say what it did, for an error message."""
+        """Return a description of the source's last activity, to follow its address in an error message."""
         counts = {"times silent": self.total_stalls, "connections lost": self.total_lost}
         details = [f"{self.bytes_received} bytes received"] if self.bytes_received else []
         details += [f"{count} {what}" for what, count in counts.items() if count > 1 or (count and details)]
@@ -81,63 +81,63 @@ class Source:
 
     @property
     def rate(self) -> float:
-        """Bytes per second and connection, while busy; 0 when not known."""
+        """Return the source's bytes per second on one busy connection, or 0 if the rate is unknown."""
         return self.bytes_received / self.busy_s if self.busy_s > 0 else 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """How a fetch goes about it."""
+    """The settings of a fetch."""
 
     make_link: Callable[..., Link]
-    """Given an address, and `check` by name; see `Link`."""
+    """A function that creates a `Link` from an address and the keyword argument `check`."""
     pool: ThreadPool
     streams: int
     stall_s: float
     min_rate: float = 0.0
-    """A source that sends fewer bytes per second is warned of."""
+    """The rate in bytes per second below which a warning about a source is logged."""
     stream: Callable[[FetchContext], Generator[int, None, None]] | None = None
-    """Receives a whole state at once, unverified; yields how many bytes have come each time."""
+    """A function that receives a whole state without verification and yields the size of each piece."""
     report_chunks: bool = False
-    """Wake the calling thread for each chunk, because somebody wants to see the progress."""
+    """Whether to wake the calling thread after each chunk, so that it can report progress."""
     slow_s: float = 0.5
-    """How long an extent may take, whatever the rates, before an idle stream gets the rest of it."""
+    """The minimum number of seconds before an idle stream may take over the rest of a slow extent."""
 
 
 class FetchContext:
-    """The shared state of one fetch. Its methods may be called from any thread."""
+    """The shared state of one fetch. Any thread may call its methods."""
 
     def __init__(self, sources: Sequence[str], version: str, settings: Settings, deadline_s: float) -> None:
         self.version, self.settings = version, settings
         self.started = time.monotonic()
         self.deadline = self.started + deadline_s
         self.found = self.started
-        """When a source had something to give: until then it was waited for."""
+        """The time at which a source first offered the state; the time before it was spent waiting."""
         self.changed = threading.Condition()
         self.sources = [Source(address, turn) for turn, address in enumerate(dict.fromkeys(sources))]
         self.peers: list[Source] = []
-        """Others that fetch the same, and serve what they have."""
+        """The other joiners that fetch the same version and serve the chunks that they already have."""
         self.swarm: Swarm | None = None
         self.share: Publication | None = None
-        """What is served to them."""
+        """The verified chunks that this joiner serves to the other joiners."""
         self.manifest: Manifest | None = None
         self.reference: Source | None = None
-        """The source that gave the manifest."""
+        """The source that sent the manifest."""
         self.destination: Destination | None = None
         self.selection: Selection | None = None
-        """What is fetched is this part of the sources' state."""
+        """The part of the sources' state to fetch, or None to fetch the whole state."""
         self.ledger: Ledger | None = None
         self.hurry = False
-        """Something went wrong with a source: ask the others at once."""
+        """True after a problem with a source; the remaining sources are then contacted without delay."""
         self.begun = False
-        """Bytes may be asked for."""
+        """True once the workers may request data."""
         self.num_workers = 0
         self.num_idle = 0
-        """Workers with nothing left to fetch."""
+        """The number of workers that have nothing left to fetch."""
         self.bytes_done = 0
-        """Verified and in place, whether received or kept."""
+        """The number of bytes that are verified and in the destination, whether received or reused."""
         self.bytes_kept = 0
-        """Of these, what was there before the fetch."""
+        """The part of `bytes_done` that was already in the destination before the fetch."""
         self.failure: BaseException | None = None
         self.over = False
         self._held: set[Cuttable] = set()
@@ -145,21 +145,21 @@ class FetchContext:
 
     @property
     def work(self) -> tuple[Manifest, Ledger, Destination]:
-        """Return manifest, ledger and destination, once they exist."""
+        """Return the manifest, the ledger and the destination, which must already exist."""
         assert self.manifest is not None
         assert self.ledger is not None
         assert self.destination is not None
         return self.manifest, self.ledger, self.destination
 
     def adopt(self, version: str) -> bool:
-        """Fetch the version that a source serves, if none was asked for; say whether that was so."""
+        """Use a source's version if the caller requested no version; return True if it was adopted."""
         with self.changed:
             open_to_all = not self.version
             self.version = self.version or version
         return open_to_all and bool(version)
 
     def allowed(self, source: Source, now: float) -> Mask | None:
-        """Return, with `changed` held, which chunks a source is to be asked for; None stands for all."""
+        """Return the chunks that a source may be asked for, or None for all. Hold `changed` to call this."""
         if self.swarm is None:
             return None
         if source.peer is not None:
@@ -179,18 +179,18 @@ class FetchContext:
         return wanted | ledger.avoided
 
     def start_thread(self, target: Callable[[], None]) -> None:
-        """Start a thread that ends with this fetch, unless it is already over."""
+        """Start a thread that exits with this fetch, unless the fetch has already ended."""
         with self.changed:
             if not self.over:
                 self._tasks.append(self.settings.pool.start(target, "transport-fetch"))
 
     def check(self) -> None:
-        """Raise `Over` if a thread of this fetch should end."""
+        """Raise `Over` if the threads of this fetch must exit."""
         if self.failure is not None or self.over or time.monotonic() >= self.deadline:
             raise Over
 
     def wait(self, limit_s: float = float("inf")) -> None:
-        """Wait, with `changed` held, for a change, the deadline, or at most `limit_s`; then check."""
+        """Wait for a change, the deadline or `limit_s` seconds, then call `check`. Hold `changed` first."""
         self.check()
         left = min(limit_s, self.deadline - time.monotonic())
         if left > 0:
@@ -198,27 +198,27 @@ class FetchContext:
         self.check()
 
     def pause(self, seconds: float) -> None:
-        """Do nothing for a while, or until the fetch is over."""
+        """Sleep for the given number of seconds, or until the fetch ends."""
         until = time.monotonic() + seconds
         with self.changed:
             while (left := until - time.monotonic()) > 0:
                 self.wait(left)
 
     def fail(self, error: BaseException) -> None:
-        """Let the fetch fail with this error, unless it is over already."""
+        """Make the fetch fail with this error, unless it has already ended."""
         with self.changed:
             if self.failure is None and not self.over:
                 self.failure = error
         self._interrupt()
 
     def end(self) -> None:
-        """Stop all threads, and wait until none of them can write into the destination any more."""
+        """Stop all threads, and wait until none of them can write to the destination."""
         self.over = True
         self._interrupt()
         for task in self._tasks:
-            # A link that was cut receives nothing, even if its thread is still resolving a name.
+            # An interrupted link receives nothing, even if its thread is still resolving a host name.
             if not task.wait(END_WAIT_S):
-                logger.warning("a thread of the fetch of %s is still ending", self.version)
+                logger.warning("a thread that was fetching version %s has not exited yet", self.version)
 
     def _interrupt(self) -> None:
         with self.changed:
@@ -228,29 +228,29 @@ class FetchContext:
             each.cut()
 
     def hold(self, each: Cuttable) -> None:
-        """Have something cut when the fetch ends."""
+        """Register a connection or other blocking object to be interrupted when the fetch ends."""
         with self.changed:
             self.check()
             self._held.add(each)
 
     def let_go(self, each: Cuttable) -> None:
-        """Leave it alone from now on."""
+        """Unregister an object that was passed to `hold`."""
         with self.changed:
             self._held.discard(each)
 
     def new_link(self, source: Source, check: Callable[[], None] | None = None) -> Link:
-        """Return a link that is cut when the fetch ends."""
+        """Return a new link to a source, which is interrupted when the fetch ends."""
         link = self.settings.make_link(source.address, check=check or self.check)
         self.hold(link)
         return link
 
     def drop_link(self, link: Link) -> None:
-        """Close a link for good."""
+        """Close a link permanently."""
         self.let_go(link)
         link.close()
 
     def note(self, source: Source, what: str, pause_s: float = 0.0) -> None:
-        """Remember what a source did last, and leave it in peace for a while."""
+        """Record a source's last activity, and send it no requests for `pause_s` seconds."""
         with self.changed:
             if source.dead is None:
                 source.last = what
@@ -260,18 +260,20 @@ class FetchContext:
             self.changed.notify_all()
 
     def kill(self, source: Source, error: SourceError) -> None:
-        """Ask a source no more."""
+        """Drop a source from this fetch because of an error."""
         with self.changed:
             if source.dead is None:
                 source.dead, source.last = error, str(error)
                 if not self.over:
                     what = self.version or "a state"
-                    logger.warning("source %s is out of the fetch of %s: %s", source.address, what, error)
+                    logger.warning(
+                        "source %s was dropped from the fetch of %s: %s", source.address, what, error
+                    )
             self.hurry = True
             self.changed.notify_all()
 
     def check_chunk(self, chunk: int, source: Source) -> None:
-        """Hash a chunk that has come, and settle it if its checksum is known already."""
+        """Hash a received chunk, and accept or reject it if its expected checksum is already known."""
         _, ledger, destination = self.work
         digest = checksum(destination.views(*ledger.bounds(chunk)))
         with self.changed:
@@ -281,14 +283,14 @@ class FetchContext:
             self.settle(chunk, right)
 
     def _accept(self, chunk: int) -> None:
-        """Put a chunk that is right in its place, and serve it to the other joiners."""
+        """Store a verified chunk in the destination, and serve it to the other joiners."""
         _, ledger, destination = self.work
         destination.accept(*ledger.bounds(chunk))
         if self.share is not None:
             self.share.add(chunk)
 
     def settle(self, chunk: int, right: bool) -> None:
-        """Put a chunk whose checksum is known to be right in its place, or have it fetched again."""
+        """Store a chunk whose checksum matches, or schedule a mismatching chunk to be fetched again."""
         _, ledger, _ = self.work
         start, end = ledger.bounds(chunk)
         if right:
@@ -307,10 +309,10 @@ class FetchContext:
         logger.warning("%s of version %s from %s have a wrong checksum", what, self.version, address)
         self.note(source, f"sent {what} with a wrong checksum")
         if source.num_bad >= MAX_BAD:
-            self.kill(source, ChecksumError(f"it sent {source.num_bad} chunks with a wrong checksum"))
+            self.kill(source, ChecksumError(f"the source sent {source.num_bad} chunks with a wrong checksum"))
 
     def keep(self, chunk: int) -> None:
-        """Note that a chunk was here, and right, before anything was received."""
+        """Record that the destination already held a correct copy of a chunk before the fetch."""
         _, ledger, _ = self.work
         start, end = ledger.bounds(chunk)
         self._accept(chunk)

@@ -1,4 +1,4 @@
-"""Fetch a published state into a file."""
+"""Download a published state into a safetensors file."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from transport.threadpool import ThreadPool
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Download:
-    """What was fetched, and from whom."""
+    """The result of a download: the file, its version and the sources that sent it."""
 
     path: Path
     version: str
     size: int
-    """Bytes in the file."""
+    """The size of the file in bytes."""
     seconds: float
     sources: dict[str, int]
-    """Bytes received of each source."""
+    """The number of bytes received from each source."""
 
 
 def split_url(url: str) -> tuple[str, str | None]:
-    """Return the address of a source and the version, if the URL names one.
+    """Split a URL into the source's address and the version, which is None if the URL names no version.
 
-    `host:port`, `http://host:port`, and the URL of anything under `/v1/<version>/` are understood.
+    The accepted forms are `host:port`, `http://host:port` and any URL under `/v1/<version>/`.
     """
     parts = urlsplit(url if "://" in url else f"http://{url}")
     path = parts.path.split("/")
@@ -49,7 +49,7 @@ def split_url(url: str) -> tuple[str, str | None]:
         return address, None
     if len(path) in (3, 4) and path[:2] == ["", "v1"] and path[2]:
         return address, unquote(path[2])
-    raise ValueError(f"{url!r}: a source has nothing at {parts.path!r}; try {address}")
+    raise ValueError(f"{url!r}: a source does not serve the path {parts.path!r}; try {address}")
 
 
 def download(
@@ -64,9 +64,10 @@ def download(
     client_ssl: ssl.SSLContext | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Download:
-    """Fetch a version, or what is served, from all sources together into a safetensors file.
+    """Download a version from all sources in parallel into a safetensors file.
 
-    The file appears when it is complete and verified; a file that was there before stays until then.
+    Without `version`, download the version that the sources serve. The file appears only when it is complete
+    and verified; an existing file stays in place until then.
     """
     begun = time.monotonic()
     with ThreadPool() as pool, FileSink(path) as sink:

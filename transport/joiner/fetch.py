@@ -1,10 +1,11 @@
-"""Fetch one state from many sources.
+"""Fetch one state from several sources in parallel.
 
-The first source that answers gives the manifest and the checksums (it is the reference: the result is its
-state, bit for bit); all sources, it included, then give the bytes. A worker thread per connection takes
-extents from the ledger; when it fails, the rest of its extent goes back. The calling thread, here, decides
-where the bytes go, reports progress, keeps the deadline, and says when the fetch is over. No thread touches
-the destination's memory after `run` has ended.
+The first source that responds becomes the reference: it supplies the manifest and the checksums, so the
+result equals its state bit for bit. All sources, including the reference, then send data. Each connection has
+a worker thread that takes extents (runs of chunks) from the ledger. If a worker fails, the rest of its extent
+returns to the ledger. The calling thread runs this module: it chooses the destination, reports progress,
+enforces the deadline and ends the fetch. No thread touches the destination's memory after `run` returns or
+raises.
 """
 
 from __future__ import annotations
@@ -45,11 +46,11 @@ logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 0.1
 MIN_SHARE: Final = 2
-"""Chunks per joiner from which it is worth it that they serve each other."""
+"""The minimum number of chunks per joiner at which it pays for joiners to serve each other."""
 
 
 class Fetch:
-    """One fetch; `run` is called once, `abort` may be called from any other thread."""
+    """One fetch of a state. Call `run` once; any other thread may call `abort`."""
 
     def __init__(
         self,
@@ -69,7 +70,8 @@ class Fetch:
         if not sources:
             raise ValueError("a fetch needs at least one source")
         if settings.stream is not None and own in joiners and len(joiners) <= len(sources):
-            # Each joiner has a source of its own; else they serve each other.
+            # There are enough sources to give each joiner its own. With fewer sources, the joiners serve each
+            # other.
             turn = joiners.index(own)
             sources, joiners = [*sources[turn:], *sources[:turn]], ()
         self._progress, self._deadline_s = progress, deadline_s
@@ -89,7 +91,7 @@ class Fetch:
         return destination.result()
 
     def open(self) -> Manifest:
-        """Find a source that has the version; return its manifest."""
+        """Find a source that has the version, and return its manifest."""
         context = self._context
         for source in context.sources:
             context.start_thread(Worker(context, source, first=True).run)
@@ -101,7 +103,7 @@ class Fetch:
         return context.manifest
 
     def receive(self, destination: Destination, selection: Selection | None = None) -> None:
-        """Receive what the destination has room for: a whole state, or this `selection` of one."""
+        """Receive the whole state, or only `selection`, into the destination."""
         context, manifest = self._context, destination.manifest
         context.manifest, context.selection = manifest, selection
         context.destination = destination
@@ -110,7 +112,7 @@ class Fetch:
         with context.changed:
             context.ledger = _new_ledger(manifest, 0 if context.swarm is None else context.swarm.first)
             if selection is not None:
-                context.ledger.max_run = 1  # a chunk has so many parts that a request can list them
+                context.ledger.max_run = 1  # One chunk has as many parts as one request can list.
         reuse = Reuse(context, self._raise_if_hopeless)
         some_here = self._reuse and reuse.finds_any()
         if some_here or not self._receive_whole():
@@ -129,7 +131,7 @@ class Fetch:
         self._report(whole=True)
 
     def _receive_whole(self) -> bool:
-        """Receive everything at once from the reference, if there is a way to; say whether all has come."""
+        """Stream the whole state from the reference if that is possible; return True if all of it arrived."""
         context, stream = self._context, self._context.settings.stream
         manifest, _, destination = context.work
         whole = context.selection is None and destination.in_place(0, manifest.size)
@@ -149,7 +151,7 @@ class Fetch:
         except (Over, *TROUBLE) as error:
             with context.changed:
                 self._raise_if_hopeless()
-            logger.info("the rest of version %s comes over HTTP: %s", self.version, error)
+            logger.info("fetching the rest of version %s over HTTP: %s", self.version, error)
             return False
         finally:
             source.num_busy = 0
@@ -160,19 +162,19 @@ class Fetch:
         return True
 
     def end(self) -> None:
-        """Return once no thread touches the destination's memory any more; to be called in any case."""
+        """Wait until no thread touches the destination's memory. Always call this, even after an error."""
         self._context.end()
         if self._context.destination is not None:
             self._context.destination.close()
 
     def _meet_joiners(self, manifest: Manifest, destination: Destination) -> None:
-        """Serve what is verified to the others that fetch the same, and let them serve us."""
+        """Set up the exchange of verified chunks with the other joiners that fetch the same version."""
         context, serve = self._context, self._serve
         swarm, turn = neighbours(self._joiners, self._own)
         if serve is None or manifest.num_chunks < MIN_SHARE * len(swarm) or len(swarm) == 1:
             return
         if not destination.in_place(0, manifest.size):
-            return  # there is nothing to serve them from
+            return  # The destination has no host memory from which to serve the other joiners.
         now = time.monotonic()
         context.swarm = Swarm(manifest.num_chunks, len(swarm), turn, now)
         nothing = np.zeros(manifest.num_chunks, np.bool_)
@@ -188,16 +190,16 @@ class Fetch:
 
     @property
     def version(self) -> str:
-        """Return the version that is fetched."""
+        """Return the version that is being fetched."""
         return self._context.version
 
     @property
     def sources(self) -> Sequence[Source]:
-        """Return what is known of each source."""
+        """Return the status of each source."""
         return self._context.sources
 
     def abort(self, error: BaseException) -> None:
-        """Make `run` raise this error at once."""
+        """Make `run` raise this error immediately."""
         self._context.fail(error)
 
     def _wait_complete(self) -> None:
@@ -215,19 +217,20 @@ class Fetch:
                 if context.settings.min_rate:
                     wait = min(wait, self._meter.next_look - now)
                 if context.peers:
-                    wait = min(wait, context.settings.stall_s)  # nobody tells that nothing is new
+                    # A stalled joiner causes no notification, so poll.
+                    wait = min(wait, context.settings.stall_s)
                 if wait > 0:
                     context.changed.wait(wait)
             self._look()
 
     def _look(self) -> None:
-        """Warn of slow sources, and report progress, if it is time."""
+        """Warn about slow sources, and report progress if a report is due."""
         floor = self._context.settings.min_rate
         with self._context.changed:
             slow = self._meter.look(time.monotonic(), floor)
         for address, rate in slow:
             logger.warning(
-                "source %s sends %.1f MB/s of version %s, less than %.1f MB/s",
+                "source %s sends %.1f MB/s of version %s, less than the expected %.1f MB/s",
                 address,
                 rate / 1e6,
                 self.version,
@@ -250,27 +253,27 @@ class Fetch:
             raise _no_source_left(self.version, context.sources, context.peers)
 
     def _peers_suffice(self) -> bool:
-        """Say whether the rest will come from other joiners, now that no source is left."""
+        """Return True if other joiners can supply the remaining chunks now that every source has failed."""
         context = self._context
         if context.ledger is None or context.ledger.next_unknown(1) is not None:
-            return False  # nobody else can say what is right
+            return False  # Only a source can supply the missing checksums.
         there = context.ledger.verified.copy()
         late = time.monotonic() - context.settings.stall_s
         for source in context.peers:
             if source.dead is None and source.peer is not None:
                 if source.peer.news_at > late:
-                    return True  # it may get more
+                    return True  # This joiner is making progress and may receive more chunks.
                 there |= source.peer.have
         return bool(there.all())
 
     def _report(self, *, whole: bool = False) -> None:
-        """Tell the caller how far it has come; the log, once it is done."""
-        told = whole and logger.isEnabledFor(logging.INFO)
-        if self._progress is None and not told:
+        """Report progress to the caller's callback, and log a summary when the fetch is complete."""
+        should_log = whole and logger.isEnabledFor(logging.INFO)
+        if self._progress is None and not should_log:
             return
         with self._context.changed:
             report = self._meter.report(time.monotonic(), whole=whole)
-        if told:
+        if should_log:
             logger.info("%s", summary(report))
         if self._progress is not None:
             self._progress(report)
@@ -294,12 +297,12 @@ def _describe(sources: Sequence[Source]) -> str:
 
 
 def _no_source_left(version: str, sources: Sequence[Source], peers: Sequence[Source]) -> TransportError:
-    """Return the error that says of each source what it did, of the most telling type."""
+    """Return an error of the most specific common type that describes how each source failed."""
     kind: type[SourceError] = SourceError
     for special in (VersionMismatch, TokenRefused, ChecksumError, ProtocolError):
         if all(isinstance(source.dead, special) for source in sources):
             kind = special
     return kind(
-        f"no source can give {_what(version)}: {_describe((*sources, *peers))}",
+        f"no source can serve {_what(version)}: {_describe((*sources, *peers))}",
         {source.address: source.report for source in (*sources, *peers)},
     )

@@ -1,8 +1,8 @@
-"""Decide which chunks are fetched next, from which source, and when the whole is complete.
+"""Track which chunks to fetch next, from which source, and whether the state is complete.
 
-Pure bookkeeping: no sockets, no clock, no locks (the caller holds one). Chunks are handed out in runs. Each
-comes whole from one source, so that it is known whom to blame for a wrong one; what breaks off in the middle
-is fetched again.
+This module only does bookkeeping: it uses no sockets, clock or locks (the caller holds a lock). Chunks are
+assigned in extents, which are runs of consecutive chunks. Each chunk comes entirely from one source, so that
+a corrupt chunk can be attributed to that source. A partly received chunk is fetched again.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ import numpy as np
 import numpy.typing as npt
 
 MAX_RUN: Final = 8
-"""Chunks in one extent, at most."""
+"""The maximum number of chunks in one extent."""
 NOBODY: Final[frozenset[str]] = frozenset()
 
 Mask = npt.NDArray[np.bool_]
-"""One flag per chunk."""
+"""A boolean array with one flag per chunk."""
 
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """Bytes of some chunks to fetch; `avoid` names sources that should not be asked if others can be."""
+    """A byte range of consecutive chunks to fetch; the sources in `avoid` are used only as a last resort."""
 
     start: int
     end: int
@@ -32,9 +32,9 @@ class Extent:
 
 
 class Ledger:
-    """Which chunks are still to be fetched, which have come, and which are verified.
+    """The record of which chunks are still to be fetched, which have arrived and which are verified.
 
-    `first` is the chunk from which they are handed out, in order; those before it come last.
+    Chunks are assigned in order, starting at chunk `first`. The chunks before `first` are assigned last.
     """
 
     def __init__(self, size: int, chunk: int, *, first: int = 0) -> None:
@@ -42,29 +42,29 @@ class Ledger:
         self.num_chunks = -(-size // chunk)
         self.max_run = MAX_RUN
         self.open: Mask = np.ones(self.num_chunks, np.bool_)
-        """Chunks that nobody is fetching, and that have not come."""
+        """The chunks that have not arrived and that no worker is fetching."""
         self.verified: Mask = np.zeros(self.num_chunks, np.bool_)
         self.avoided: Mask = np.zeros(self.num_chunks, np.bool_)
-        """Chunks for which some source should not be asked again."""
+        """The chunks that should not be requested again from some source."""
         self._avoid = [NOBODY] * self.num_chunks
         self._expected: list[bytes | None] = [None] * self.num_chunks
         self._digests: list[bytes | None] = [None] * self.num_chunks
         self._suppliers = [""] * self.num_chunks
-        self._known = 0  # the right digests of all chunks before this one are known
+        self._known = 0  # The expected digests of all chunks before this index are known.
 
     @property
     def complete(self) -> bool:
-        """Say whether all chunks are verified."""
+        """Return True if all chunks are verified."""
         return bool(self.verified.all())
 
     def bounds(self, number: int) -> tuple[int, int]:
-        """Return the range of bytes of a chunk."""
+        """Return the byte range of a chunk."""
         return number * self.chunk, min(self.size, (number + 1) * self.chunk)
 
     def take(
         self, source: str, usable: Collection[str], num_workers: int, allowed: Mask | None = None
     ) -> Extent | None:
-        """Hand out the next extent for a source, out of the `allowed` chunks; None when there is none."""
+        """Assign the next extent of `allowed` chunks to a source; return None if no chunk is available."""
         wanted = self.open if allowed is None else self.open & allowed
         for number in self._in_order(wanted):
             avoid = self._avoid[number]
@@ -86,8 +86,9 @@ class Ledger:
             yield from map(int, part)
 
     def give_back(self, start: int, end: int, avoid: Iterable[str] = ()) -> None:
-        """Put the chunks of an extent back that have not come."""
-        for number in range(-(-start // self.chunk), -(-end // self.chunk)):  # all may have come
+        """Make the chunks of an extent that have not arrived available for fetching again."""
+        # The range is empty if all chunks have arrived.
+        for number in range(-(-start // self.chunk), -(-end // self.chunk)):
             self._open(number, frozenset(avoid))
 
     def _open(self, number: int, avoid: frozenset[str]) -> None:
@@ -95,16 +96,16 @@ class Ledger:
         self.open[number] = True
 
     def hashed(self, number: int, source: str, digest: bytes) -> bool | None:
-        """Note the digest of what came from a source; say whether it is right, None if nobody knows yet."""
+        """Record a received chunk's digest; return whether it matches, or None if that is not known yet."""
         self._suppliers[number], self._digests[number] = source, digest
         return self._compare(number)
 
     def expected(self, number: int) -> bytes | None:
-        """Return the right digest of a chunk, None when it is not known yet."""
+        """Return the expected digest of a chunk, or None if it is not known yet."""
         return self._expected[number]
 
     def expect(self, number: int, digest: bytes) -> bool | None:
-        """Note what the digest must be; say whether what has come is right, None if nothing has."""
+        """Record a chunk's expected digest; return whether the data matches, or None if none has arrived."""
         self._expected[number] = digest
         return self._compare(number)
 
@@ -115,18 +116,18 @@ class Ledger:
         return digest == expected
 
     def verify(self, number: int) -> None:
-        """Note that a chunk is right and in its place, whether it has come or was there before."""
+        """Record that a chunk is correct and in the destination, whether it was received or reused."""
         assert not self.verified[number]
         self.open[number], self.verified[number] = False, True
 
     def reject(self, number: int) -> str:
-        """Put a chunk back whose digest was wrong; return who had sent it."""
+        """Schedule a chunk with a wrong digest to be fetched again, and return the source that sent it."""
         self._digests[number] = None
         self._open(number, frozenset([self._suppliers[number]]))
         return self._suppliers[number]
 
     def next_unknown(self, limit: int) -> tuple[int, int] | None:
-        """Return a run of at most `limit` chunks whose right digests are not known yet."""
+        """Return a range of at most `limit` chunks whose expected digests are not known yet."""
         first = self._known
         while first < self.num_chunks and self._expected[first] is not None:
             first += 1

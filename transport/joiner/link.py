@@ -1,7 +1,8 @@
-"""One connection to a source, seen from the joiner.
+"""Manage the joiner's side of one HTTP connection to a source.
 
-Knows HTTP heads and time limits; not what is fetched or why. Every wait ends when the peer is silent for
-`stall_s`, when `check` (called several times a second) raises, or when another thread calls `cut`.
+This module handles HTTP headers and timeouts, and does not know what is being fetched. Every wait ends when
+the source is silent for `stall_s` seconds, when `check` (called several times per second) raises, or when
+another thread calls `cut`.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from transport import net, wire
 from transport.source.visits import FETCH
 
 SLICE_S: Final = 0.2
-"""Longest wait inside the kernel, between two looks at the clock and at `check`."""
+"""The maximum number of seconds to block in the kernel before checking the clock and calling `check`."""
 
 
 class Lost(Exception):
-    """The connection was refused, reset or closed in the middle."""
+    """The connection was refused, reset, or closed in the middle of a response."""
 
     def __init__(self, why: str, *, refused: bool = False) -> None:
         super().__init__(why)
@@ -31,12 +32,12 @@ class Lost(Exception):
 
 
 class Garbled(Exception):
-    """The peer's answer is not valid HTTP, or not an answer to the question."""
+    """The source's response is not valid HTTP or does not match the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """The head of a response."""
+    """The status, headers and body length of a response."""
 
     status: int
     headers: dict[str, str]
@@ -56,7 +57,7 @@ class Link:
         check: Callable[[], None],
         fetch: str = "",
     ) -> None:
-        """`fetch` names the fetch that the link belongs to, for the source."""
+        """Create an unconnected link. `fetch` is the ID by which the source recognizes the link's fetch."""
         url = urlsplit(address)
         if url.scheme not in ("http", "https") or not url.hostname:
             raise ValueError(f"the address of a source must look like http://host:port, not {address!r}")
@@ -68,23 +69,23 @@ class Link:
             self._headers[FETCH] = fetch
         self._sock: socket.socket | None = None
         self._cut = False
-        self._ahead = b""  # bytes of a body that came with its head
+        self._ahead = b""  # Body bytes that arrived together with the headers.
 
     @property
     def is_open(self) -> bool:
-        """Say whether there is a connection."""
+        """Return True if the link is connected."""
         return self._sock is not None
 
     @property
     def is_local(self) -> bool:
-        """Say whether the source is on this machine."""
+        """Return True if the source is on this host."""
         try:
             return self._sock is not None and wire.is_local(self._sock)
-        except OSError:  # the connection has just ended
+        except OSError:  # The connection has just closed.
             return False
 
     def open(self) -> None:
-        """Connect."""
+        """Connect to the source."""
         deadline = time.monotonic() + self._stall_s
         try:
             sock = self._sock = net.dial(self._host, self._port, deadline=deadline, check=self._go_on)
@@ -108,20 +109,20 @@ class Link:
     def _go_on(self) -> None:
         self._check()
         if self._cut:
-            raise Lost("the connection was cut here")
+            raise Lost("the connection was aborted by this process")
 
     def _shake_hands(self, sock: socket.socket, tls: ssl.SSLContext) -> socket.socket:
         sock.settimeout(self._stall_s)
         secure = tls.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
-        self._sock = secure  # before the handshake, so that it can be cut
+        self._sock = secure  # Set before the handshake, so that `cut` can interrupt the handshake.
         if self._cut:
-            raise Lost("the connection was cut here")
+            raise Lost("the connection was aborted by this process")
         secure.do_handshake()
         secure.settimeout(None)
         return secure
 
     def request(self, method: str, path: str, headers: dict[str, str], *, patience_s: float = 0.0) -> Reply:
-        """Send a request and return the head of the answer; `patience_s` is added to the stall time."""
+        """Send a request and return the response's headers; `patience_s` extends the stall timeout."""
         if self._sock is None:
             self.open()
         sock = self._sock
@@ -136,15 +137,15 @@ class Link:
     def _read_head(self, method: str, stall_s: float) -> Reply:
         data = bytearray(self._ahead)
         piece = bytearray(4096)
-        deadline = time.monotonic() + stall_s  # for the whole head: it is small
+        deadline = time.monotonic() + stall_s  # One deadline covers all headers, which are small.
         while (end := data.find(b"\r\n\r\n")) < 0:
             if len(data) > wire.MAX_HEAD:
-                raise Garbled("the head of its answer is too long")
+                raise Garbled("the headers of the source's response are too long")
             n = self._recv([memoryview(piece)], deadline, whole=False)
             data += piece[:n]
             self._check()
             if time.monotonic() >= deadline and b"\r\n\r\n" not in data:
-                raise wire.Stalled  # it trickles
+                raise wire.Stalled  # The source is sending the headers too slowly.
         self._ahead = bytes(data[end + 4 :])
         try:
             first, headers = wire.parse_head(bytes(data[:end]))
@@ -152,15 +153,15 @@ class Link:
             length = int(headers.get("content-length", ""))
             status = int(code)
         except ValueError as error:
-            raise Garbled(f"the head of its answer is malformed: {error}") from error
+            raise Garbled(f"the headers of the source's response are malformed: {error}") from error
         if not protocol.startswith("HTTP/1.") or length < 0:
-            raise Garbled("the head of its answer is malformed")
+            raise Garbled("the headers of the source's response are malformed")
         return Reply(status, headers, 0 if method == "HEAD" else length)
 
     def read_body(self, reply: Reply, limit: int) -> bytes:
-        """Return a whole body of at most `limit` bytes."""
+        """Read and return a whole response body of at most `limit` bytes."""
         if reply.length > limit:
-            raise Garbled(f"its answer has {reply.length} bytes, more than {limit}")
+            raise Garbled(f"the source's response has {reply.length} bytes, more than the limit of {limit}")
         body = bytearray(reply.length)
         view = memoryview(body)
         while view:
@@ -169,9 +170,10 @@ class Link:
         return bytes(body)
 
     def read_into(self, views: Sequence[memoryview]) -> int:
-        """Receive into the views, in order; return how many bytes came (at least one).
+        """Receive data into the views in order, and return the number of bytes received (at least one).
 
-        Returns early, with what has come, after `SLICE_S`. Raises `wire.Stalled` or `Lost`.
+        After `SLICE_S` seconds, return early with the data that has arrived. Raise `wire.Stalled` or `Lost`
+        on failure.
         """
         if self._ahead:
             taken = 0
@@ -201,21 +203,21 @@ class Link:
                 raise Lost(f"the connection broke: {error}") from error
             if n == 0:
                 self._check()
-                raise Lost("it closed the connection in the middle of an answer")
+                raise Lost("the source closed the connection in the middle of a response")
             return n
 
     def _receive(self, sock: socket.socket, views: Sequence[memoryview], *, whole: bool) -> int:
         return wire.recv_views(sock, views) if whole else sock.recv_into(views[0])
 
     def cut(self) -> None:
-        """Wake up the thread that uses this link; it will see an error."""
+        """Interrupt the thread that is using this link, which then gets an error."""
         self._cut = True
         sock = self._sock
         if sock is not None:
             net.cut(sock)
 
     def close(self) -> None:
-        """End the connection, if there is one; the link can be used again."""
+        """Close the connection if it is open. The link can be used again afterwards."""
         sock, self._sock, self._ahead = self._sock, None, b""
         if sock is not None:
             net.cut(sock)

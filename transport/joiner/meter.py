@@ -1,6 +1,6 @@
-"""Tell how fast a fetch goes, source by source, and which source is slower than the user wants.
+"""Measure the rate of each source in a fetch, and detect sources below the user's minimum rate.
 
-Knows no threads; the caller holds the context's lock, and the time is an argument.
+This module uses no threads: the caller holds the context's lock and passes the current time.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from transport.api import Progress, SourceProgress
 from transport.joiner.context import FetchContext
 
 WINDOW_S: Final = 1.0
-"""Over which a rate is taken."""
+"""The number of seconds over which a rate is measured."""
 
 
 class Meter:
-    """The rates of one fetch."""
+    """The transfer rates of one fetch."""
 
     def __init__(self, context: FetchContext) -> None:
         self._context = context
@@ -27,13 +27,14 @@ class Meter:
 
     @property
     def next_look(self) -> float:
-        """Return when `look` has something to say again."""
+        """Return the time at which `look` next updates the rates."""
         return self._at + WINDOW_S
 
     def look(self, now: float, floor: float) -> list[tuple[str, float]]:
-        """Take the rates anew, if it is time; return who sends less than `floor` bytes per second, each once.
+        """Update the rates if an update is due, and return the sources below `floor` bytes per second.
 
-        Only those count that were being received from, at both ends of a window of time.
+        Each source is returned only once, and only if it was sending at both the start and the end of the
+        window.
         """
         if now < self.next_look:
             return []
@@ -51,7 +52,7 @@ class Meter:
         return result
 
     def report(self, now: float, *, whole: bool = False) -> Progress:
-        """Return how far the fetch has come; the rates are those of late, or of all of it."""
+        """Return the fetch's progress with recent rates, or with overall rates if `whole` is true."""
         context = self._context
         assert context.manifest is not None
         span = max(1e-9, now - context.found)
@@ -81,13 +82,13 @@ class Meter:
 
 
 def summary(progress: Progress) -> str:
-    """Return one line for the log."""
+    """Return a one-line summary of a completed fetch for the log."""
     parts = [
         f"{source.address}{' (a joiner)' if source.joiner else ''} {_mb(source.bytes_received)} MB"
         for source in progress.sources
         if source.bytes_received
     ]
-    kept = f", {_mb(progress.bytes_kept)} MB were here" if progress.bytes_kept else ""
+    kept = f", {_mb(progress.bytes_kept)} MB were already present" if progress.bytes_kept else ""
     return (
         f"fetched version {progress.version}: {_mb(progress.bytes_total)} MB in {progress.elapsed_s:.3f} s "
         f"({progress.rate / 1e9:.2f} GB/s){kept}{': ' if parts else ''}{', '.join(parts)}"

@@ -1,7 +1,7 @@
-"""Receive extents from one source over one connection, into their places.
+"""Receive extents (runs of chunks) from one source over one connection into the destination.
 
-Decides when one takes so long that another source had better be asked. What went wrong is judged in
-`worker.py`.
+This module decides when an extent is so slow that another source should take it over. `worker.py` handles
+errors.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from transport.joiner.link import Garbled, Link, Reply
 from transport.source import visits
 
 SLOWER: Final = 4
-"""An extent may take this many times as long as it would from a source of the median rate."""
+"""The factor by which an extent may take longer than it would at the sources' median rate."""
 CONTENT_RANGE: Final = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18})")
 
 
 class Overdue(Exception):
-    """The extent took too long, and another source could be asked for it."""
+    """The extent took too long, and another source can take it over."""
 
 
 class Receiver:
-    """The bytes of one connection."""
+    """The receiver of the data on one connection."""
 
     def __init__(self, context: FetchContext, source: Source) -> None:
         self.context, self.source = context, source
         self._extent: Extent | None = None
-        """What is received at the moment."""
+        """The extent that is currently being received."""
         self._begun = 0.0
 
     def check(self) -> None:
-        """Raise if there is a reason to stop waiting for the source."""
+        """Raise if the receiver should stop waiting for the source."""
         self.context.check()
         if self.source.dead is not None:
-            raise Over  # for this stream, because of what another has found out
+            raise Over  # Another connection has found the source dead; only this stream stops.
         if self._extent is not None and self._overdue(self._extent) and self._others(self._extent):
             raise Overdue
 
@@ -53,9 +53,9 @@ class Receiver:
             )
 
     def _overdue(self, extent: Extent) -> bool:
-        """Say whether it takes too long, compared with the sources whose rates are known by now.
+        """Return True if the extent is taking too long compared with the known rates of the sources.
 
-        At the end of a fetch, when others have nothing left to do, that is said sooner.
+        The limit is shorter near the end of a fetch, when other workers are idle.
         """
         settings = self.context.settings
         grace_s = settings.slow_s if self.context.num_idle else settings.stall_s
@@ -66,7 +66,7 @@ class Receiver:
         return bool(rates) and late > SLOWER * (extent.end - extent.start) / statistics.median(rates)
 
     def extent(self, link: Link, extent: Extent) -> None:
-        """Receive an extent into its place; whatever happens, the chunks that have not come go back."""
+        """Receive an extent into the destination; always return any missing chunks to the ledger."""
         context, source = self.context, self.source
         _, ledger, destination = context.work
         at, avoid = extent.start, extent.avoid
@@ -106,9 +106,9 @@ class Receiver:
             query = f"rows?at={selection.spec(start, end)}"
             reply = ask(link, self.context.version, query, {"If-Match": f'"{manifest.etag}"'})
             if reply.status != 200 or reply.length != end - start:
-                raise Garbled("it sent another number of bytes than asked for")
+                raise Garbled("the source sent a different number of bytes than requested")
             return
-        # A joiner sends over no process group, and is not asked to.
+        # A joiner never sends over a process group, so it is not asked to.
         what = "data" if self.source.peer is None else "data?joiner=1"
         headers = {"Range": f"bytes={start}-{end - 1}", "If-Match": f'"{manifest.etag}"'}
         if manifest.num_chunks <= visits.MAX_LISTED:
@@ -117,8 +117,8 @@ class Receiver:
 
 
 def _check_range(reply: Reply, start: int, end: int) -> None:
-    """Make sure that the body is exactly the range."""
+    """Raise unless the response body is exactly the requested byte range."""
     found = CONTENT_RANGE.fullmatch(reply.headers.get("content-range", ""))
     fits = reply.status == 206 and reply.length == end - start and found is not None
     if not fits or found is None or (int(found[1]), int(found[2]) + 1) != (start, end):
-        raise Garbled("it sent another range than the one asked for")
+        raise Garbled("the source sent a different byte range than requested")

@@ -1,7 +1,8 @@
-"""Decide which bytes of which shard make up the part of a state that this rank holds.
+"""Work out which bytes of which source shard make up this rank's part of a state.
 
-From the manifests of all shards and the state to receive into come selections: for each shard, the boxes that
-are needed from it, as one run of bytes that a `Destination` receives like any other. Knows no sockets.
+The manifests of all shards and the destination state determine the selections. A selection lists the boxes
+(rectangular tensor slices) that are needed from one shard, as one contiguous byte sequence that a
+`Destination` receives like any other. This module uses no sockets.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ from transport.state.match import Target, match
 from transport.state.tree import unflatten
 
 PIECE: Final = 8 << 20
-"""Bytes of a part that is received at a time, at most."""
+"""The maximum number of bytes in one part; larger slices are split."""
 SMALL: Final = 64 << 10
-"""Parts below this size go together, so that one request lists only so many."""
+"""The size in bytes below which parts get a separate selection, because a request can list only so many."""
 
 
 @dataclass(slots=True)
 class Selection:
-    """What is needed from one shard, one part after the other, as a data section of its own."""
+    """The parts that are needed from one shard, concatenated into a data section of their own."""
 
     manifest: Manifest
     into: list[torch.Tensor]
     items: list[Rows]
 
     def spec(self, start: int, end: int) -> str:
-        """Return which bytes of the shard are bytes `start` to `end` of the selection, for a query."""
+        """Return the query text that locates bytes `start` to `end` of the selection in the shard."""
         blocks = self.manifest.blocks
         index = bisect.bisect_right(blocks, start, key=lambda block: block.offset) - 1
         result = []
@@ -53,12 +54,12 @@ class Selection:
 
 @dataclass(slots=True)
 class _Draft:
-    """A selection that is being collected."""
+    """A selection that is still being built."""
 
     parts: list[tuple[Rows, TensorEntry, torch.Tensor]] = field(default_factory=list)
 
     def finish(self, manifest: Manifest) -> Selection:
-        """Number the parts in the order in which they lie at the source."""
+        """Build the selection, with the parts in the order in which the source stores them."""
         self.parts.sort(key=lambda part: part[0].offset)
         blocks: list[Block] = []
         entries: list[TensorEntry] = []
@@ -82,7 +83,7 @@ class _Draft:
 
 
 def _chunk(blocks: Sequence[Block], size: int) -> int:
-    """Return a size of chunk such that no chunk has more parts than a request may list."""
+    """Return a chunk size at which no chunk has more parts than one request may list."""
     starts = [block.offset for block in blocks]
     chunk = DEFAULT_CHUNK
     while chunk > MIN_CHUNK:
@@ -97,11 +98,11 @@ def _chunk(blocks: Sequence[Block], size: int) -> int:
 
 
 class Resharding:
-    """The selections from all shards, and the state that comes of them."""
+    """The selections from all shards, and the state that is assembled from them."""
 
     @torch.no_grad()
     def __init__(self, manifests: Sequence[Manifest], into: object, *, prefer: int) -> None:
-        """`prefer` is a number that differs among ranks: which of several equal shards to ask first."""
+        """Plan the selections. `prefer` differs between ranks and picks one of several equal shards."""
         self._manifests = manifests
         self._tables = [{entry.name: entry for entry in manifest.tensors} for manifest in manifests]
         self._tree = manifests[0].tree
@@ -115,7 +116,8 @@ class Resharding:
             if memory is None:
                 if ITEMSIZES[entry.dtype] * math.prod(entry.shape) > manifests[0].size:
                     raise StateMismatch(
-                        entry.name, "it is larger than what is sent; create it before fetching"
+                        entry.name,
+                        "the tensor is larger than the data that the source sends; create it before fetching",
                     )
                 memory = torch.empty(entry.shape, dtype=DTYPES[entry.dtype], device="cpu")
             self._late.append(None if target.memory is not None else (target, memory))
@@ -126,14 +128,14 @@ class Resharding:
 
     @property
     def selections(self) -> list[tuple[Selection, Selection]]:
-        """Return for each shard the selections of large and of small parts."""
+        """Return, for each shard, the selection of its large parts and the selection of its small parts."""
         return [
             (large.finish(manifest), small.finish(manifest))
             for manifest, (large, small) in zip(self._manifests, self._drafts, strict=True)
         ]
 
     def result(self) -> object:
-        """Return the whole state, once all has been received."""
+        """Return the whole state after all parts have been received."""
         for index, late in enumerate(self._late):
             if late is not None:
                 target, memory = late
@@ -144,12 +146,12 @@ class Resharding:
         name = entry.name
         key = (memory.device, memory.data_ptr(), tuple(memory.shape), memory.stride())
         if not wanted.size or key in self._seen:
-            return  # an alias of one that is received
+            return  # The tensor is empty, or is an alias of a tensor that is already selected.
         self._seen.add(key)
         held = [self._box(table.get(name), entry) for table in self._tables]
         parts = cover(wanted, held, prefer)
         if parts is None:
-            raise StateMismatch(name, "the shards together do not hold all of it, or overlap")
+            raise StateMismatch(name, "the sources' shards do not cover the whole tensor, or overlap")
         itemsize = ITEMSIZES[entry.dtype]
         for shard, part in parts:
             theirs = self._tables[shard][name]
@@ -162,20 +164,26 @@ class Resharding:
 
     @staticmethod
     def _box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
-        """Return which part of a tensor a shard holds."""
+        """Return the slice of a global tensor that a shard holds."""
         if theirs is None or theirs.dtype != first.dtype or whole_shape(theirs) != whole_shape(first):
-            raise StateMismatch(first.name, "the shards do not agree on what it is")
+            raise StateMismatch(
+                first.name, "a shard lacks this tensor or has a different dtype or shape for it"
+            )
         shape = whole_shape(theirs)
         if theirs.dist is None:
             return Box((0,) * len(shape), shape)
         offset = theirs.dist.offset
         if offset is None:
-            raise StateMismatch(first.name, f"a DTensor {theirs.dist.placements} cannot be taken apart")
+            raise StateMismatch(
+                first.name, f"a DTensor with placements {theirs.dist.placements} cannot be resharded"
+            )
         inside = len(offset) == len(shape) == len(theirs.shape) and all(
             (o >= 0 and o + n <= m) or not n for o, n, m in zip(offset, theirs.shape, shape, strict=True)
         )
         if not inside:
-            raise MalformedState(f"tensor {first.name[:200]!r} lies outside of itself")
+            raise MalformedState(
+                f"invalid manifest: the shard of tensor {first.name[:200]!r} is outside its global shape"
+            )
         return Box(offset, theirs.shape)
 
     def _place(self, shard: int, entry: TensorEntry) -> tuple[int, tuple[int, ...]]:
@@ -183,5 +191,5 @@ class Resharding:
 
 
 def whole_shape(entry: TensorEntry) -> tuple[int, ...]:
-    """Return the shape of a tensor, of which a DTensor's entry is a part."""
+    """Return a tensor's global shape, of which a DTensor's entry describes only one shard."""
     return entry.shape if entry.dist is None else entry.dist.shape

@@ -1,7 +1,8 @@
-"""Find out which chunks of a state are here already, so that only the rest is fetched.
+"""Find the chunks that the destination already holds, so that only the other chunks are fetched.
 
-Hashes the destination's memory chunk by chunk and compares. A few chunks, spread over the whole, are tried
-first: if none of them is here (after a step of most optimizers none is), nothing more is hashed.
+This module hashes the destination's memory chunk by chunk and compares the hashes with the source's
+checksums. It first tries a few evenly spaced chunks. If none of them matches, which is the case after a step
+of most optimizers, it hashes nothing more.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ from transport.state.manifest import checksum
 logger = logging.getLogger(__name__)
 
 SAMPLE: Final = 16
-"""Chunks that are tried first."""
+"""The number of chunks that are tried first."""
 
 
 class Reuse:
-    """The search, in the calling thread, before any bytes are asked for."""
+    """The search for reusable chunks, which runs in the calling thread before any data is requested."""
 
     def __init__(self, context: FetchContext, check: Callable[[], None]) -> None:
-        """`check` is called with `context.changed` held, and raises when the fetch is to end."""
+        """Prepare the search. `check` is called with `context.changed` held, and raises to end the fetch."""
         self._context, self._check = context, check
 
     def run(self) -> None:
-        """Compare all chunks, and note in the ledger which are here."""
+        """Compare all chunks, and record the matching ones in the ledger."""
         try:
             self._run()
         except Over:
@@ -47,7 +48,7 @@ class Reuse:
             if here and not self._compare(ledger, destination, number):
                 break
         logger.info(
-            "%d of %d MB of version %s were here already, found in %.3f s",
+            "%d of %d MB of version %s were already present; the comparison took %.3f s",
             self._context.bytes_kept // 10**6,
             ledger.size // 10**6,
             self._context.version,
@@ -55,7 +56,7 @@ class Reuse:
         )
 
     def finds_any(self) -> bool:
-        """Say whether any of a few chunks is here, or whether that is not known."""
+        """Return True if any sampled chunk matches, or if the sample could not be checked."""
         try:
             return self._sample()
         except Over:
@@ -77,7 +78,7 @@ class Reuse:
                 if expected == checksum(destination.views(*ledger.bounds(number))):
                     return True
         except TROUBLE as error:
-            logger.info("no checksums from source %s: %r", context.reference.address, error)
+            logger.info("source %s did not send checksums: %r", context.reference.address, error)
             return True
         finally:
             context.drop_link(link)
@@ -88,7 +89,7 @@ class Reuse:
         return digest
 
     def _compare(self, ledger: Ledger, destination: Destination, number: int) -> bool:
-        """Keep a chunk if it is right; return False when nobody says what is."""
+        """Keep a chunk if it is correct; return False if its expected checksum does not arrive in time."""
         context = self._context
         late = time.monotonic() + context.settings.stall_s
         with context.changed:

@@ -1,7 +1,7 @@
-"""Fetch the part of a sharded state that this rank holds, out of shards that are cut in another way.
+"""Fetch this rank's part of a sharded state from sources that use a different sharding layout.
 
-Each shard is a fetch of its own, from all sources that hold it; they begin together once the manifests of all
-are known.
+Each shard is fetched separately, from all sources that hold it. The fetches start together once the manifests
+of all shards are known.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _T = TypeVar("_T")
 
 
 class ShardedFetch:
-    """One fetch from several shards; `run` is called once, `abort` may be called from any other thread."""
+    """One fetch from several shards. Call `run` once; any other thread may call `abort`."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class ShardedFetch:
         self._pool, self._lock = settings.pool, threading.Lock()
         self._reports: dict[int, Progress] = {}
         settings = replace(settings, streams=max(1, settings.streams // len(shards)))
-        # Of each shard, one for the large parts and one for the small ones.
+        # Each shard has two fetches: one for its large parts and one for its small parts.
         self._fetches = [
             Fetch(sources, version, None, settings, deadline_s=deadline_s, progress=self._reporter(number))
             for number, sources in enumerate(sources for sources in shards for _ in range(2))
@@ -66,12 +66,12 @@ class ShardedFetch:
         return resharding.result()
 
     def abort(self, error: BaseException) -> None:
-        """Make `run` raise this error at once."""
+        """Make `run` raise this error immediately."""
         for fetch in self._fetches:
             fetch.abort(error)
 
     def _side_by_side(self, steps: Sequence[Callable[[], _T]]) -> list[_T]:
-        """Take a step with each fetch, and return what comes of it; the first error ends all."""
+        """Run one function per fetch in parallel and return the results; the first error aborts all."""
         results: dict[int, _T] = {}
         errors: list[BaseException] = []
 
@@ -108,7 +108,7 @@ def _receive(fetch: Fetch, selection: Selection) -> None:
 
 
 def _sum(reports: Collection[Progress]) -> Progress:
-    """Return how far several fetches have come together."""
+    """Return the combined progress of several fetches."""
     last = max(reports, key=lambda report: report.elapsed_s)
     return replace(
         last,

@@ -1,8 +1,10 @@
-"""Decide which chunks a joiner asks the sources for, and for which it waits until another joiner has them.
+"""Decide which chunks a joiner requests from the sources, and which it expects from other joiners.
 
-Pure: no sockets, no locks (the caller holds one); the time is an argument. Of K joiners each owns one K-th of
-the chunks and fetches these from the sources, those of the others from the others: so the sources send each
-byte about once. What belongs to one that is gone, late or slow is shared out among the rest.
+A swarm is a set of joiners that fetch the same version. Each of its K joiners owns one K-th of the chunks. A
+joiner fetches its own chunks from the sources and all other chunks from their owners, so the sources send
+each byte about once. The chunks of a joiner that is gone, late or slow are divided among the other joiners.
+
+This module uses no sockets and no locks (the caller holds a lock), and takes the time as an argument.
 """
 
 from __future__ import annotations
@@ -16,35 +18,38 @@ import numpy as np
 from transport.joiner.ledger import Mask
 
 MAX_SWARM: Final = 16
-"""Joiners in one swarm, at most; more are several swarms."""
+"""The maximum number of joiners in one swarm; more joiners form several swarms."""
 PATIENCE_S: Final = 1.0
-"""How long nothing new at another joiner is nothing to worry about, at least; else four chunks' time."""
+"""The minimum number of seconds without progress before another joiner counts as stalled.
+
+The limit is the larger of this value and the transfer time of four chunks.
+"""
 SLOWER: Final = 4
-"""A joiner that is so many times slower than the sources is not waited for."""
+"""The factor by which a joiner may be slower than the sources before it is no longer waited for."""
 
 
 @dataclass(slots=True)
 class Peer:
-    """What is known of another joiner."""
+    """The known status of another joiner."""
 
     turn: int
     have: Mask
     news_at: float
-    """When it was last seen to have got something."""
+    """The time at which the joiner was last seen to have received a new chunk."""
     good: bool = False
-    """It is there, and answers."""
+    """True if the joiner is reachable and responds."""
     chunk_s: float = 0.0
-    """How long it takes to send a chunk on one connection; 0 when not known."""
+    """The seconds that the joiner needs to send a chunk on one connection, or 0 if unknown."""
 
     def update(self, have: Mask, now: float) -> None:
-        """Note which chunks it has."""
+        """Record which chunks the joiner has."""
         if have.sum() > self.have.sum():
             self.news_at = now
         self.have = have
 
 
 def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
-    """Return the swarm that `own` belongs to, and its turn there; it is alone if it is not listed."""
+    """Return the swarm of the joiner `own` and its index there. An unlisted joiner forms its own swarm."""
     everyone = list(dict.fromkeys(joiners))
     if own not in everyone:
         return [own], 0
@@ -54,7 +59,7 @@ def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
 
 
 class Swarm:
-    """The joiners of one version, from the point of view of one of them."""
+    """The joiners that fetch one version, as seen by one of them."""
 
     def __init__(self, num_chunks: int, num_joiners: int, turn: int, started: float) -> None:
         self.num_chunks, self.num_joiners, self.turn, self.started = num_chunks, num_joiners, turn, started
@@ -62,13 +67,13 @@ class Swarm:
 
     @property
     def first(self) -> int:
-        """Return the chunk that is fetched first."""
+        """Return the index of the chunk that this joiner fetches first."""
         return self.turn * self.num_chunks // self.num_joiners
 
     def wanted(self, peers: Sequence[Peer], open_chunks: Mask, now: float, chunk_s: float) -> Mask:
-        """Return the chunks that the sources are to be asked for, out of those that nobody is fetching.
+        """Return the chunks to request from the sources, among the chunks that no worker is fetching.
 
-        `chunk_s` is how long they take for one, on one connection; 0 when not known.
+        `chunk_s` is the seconds that a source needs to send a chunk on one connection, or 0 if unknown.
         """
         here = np.zeros(self.num_chunks, np.bool_)
         hopeful = {self.turn}
@@ -83,12 +88,12 @@ class Swarm:
 
     @staticmethod
     def _slow(peer: Peer, open_chunks: Mask, chunk_s: float) -> bool:
-        """Say whether the sources would send what another joiner has much sooner than it does."""
+        """Return True if the sources could send another joiner's chunks much faster than that joiner."""
         count = int((peer.have & open_chunks).sum())
         return bool(chunk_s) and count * peer.chunk_s > SLOWER * count * chunk_s + PATIENCE_S
 
     def _hopeful(self, peer: Peer, now: float, chunk_s: float) -> bool:
-        """Say whether another joiner will have what belongs to it in good time."""
+        """Return True if another joiner is likely to receive the chunks that it owns soon enough."""
         patience_s = max(PATIENCE_S, 4 * chunk_s)
         got = int(peer.have.sum())
         if got == self.num_chunks:
@@ -96,14 +101,14 @@ class Swarm:
         if now - peer.news_at >= patience_s:
             return False
         if now - self.started < patience_s:
-            return True  # too early to tell how fast it is
+            return True  # It is too early to estimate the joiner's rate.
         everyone = tuple(range(self.num_joiners))
         missing = int((self._share_out(everyone)[peer.turn] & ~peer.have).sum())
         theirs_s = missing * (now - self.started) / got if got else 0.0
         return not chunk_s or theirs_s <= 2 * missing * chunk_s + patience_s
 
     def _share_out(self, turns: tuple[int, ...]) -> list[Mask]:
-        """Return whose the chunks are, if only these joiners take part, in their order."""
+        """Return the chunks that each joiner in `turns` owns if only these joiners take part."""
         shares = self._shares.get(turns)
         if shares is None:
             shares = [np.zeros(self.num_chunks, np.bool_) for _ in turns]

@@ -1,7 +1,8 @@
-"""Get bytes from one source over one connection.
+"""Download data from one source over one connection.
 
-Decides what the connection does next. Whatever goes wrong with the source is turned here into words, a
-pause, or the end of that source; what several workers share is in `context.py`.
+This module decides what the connection does next. It turns every problem with the source into a status
+message, a pause, or the removal of that source from the fetch. The state that workers share is in
+`context.py`.
 """
 
 from __future__ import annotations
@@ -23,21 +24,24 @@ from transport.joiner.swarm import Peer
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
 
 POLL_S: Final = 2.0
-"""How long one request waits at a source that has published nothing yet."""
+"""The number of seconds that one request waits at a source that has not published anything yet."""
 PAUSE_S: Final = 0.05
 MAX_PAUSE_S: Final = 1.0
 HEDGE_S: Final = 0.1
-"""How long a source may take to give the manifest before the next one is asked as well."""
+"""The number of seconds to wait for a source's manifest before also asking the next source."""
 MAX_LOST: Final = 3
-"""Broken connections in a row, without a whole chunk in between, after which a source is asked no more."""
+"""The number of consecutive broken connections, with no complete chunk, after which a source is dropped."""
 WATCH_S: Final = 0.01
-"""Times the number of other joiners: between two looks at what one has. It answers once it has more."""
+"""The seconds between two polls of another joiner's chunks, to be multiplied by the number of other joiners.
+
+The polled joiner responds once it has more chunks.
+"""
 VERSION_GRACE_S: Final = 0.5
-"""How long a source may still have another version published: it may be about to change."""
+"""The number of seconds for which a source may serve another version, because it may be about to switch."""
 
 
 class Worker:
-    """Owns one connection to one source; the first worker of a source also introduces it."""
+    """The thread for one connection to one source. A source's first worker also does the handshake."""
 
     def __init__(self, context: FetchContext, source: Source, *, first: bool) -> None:
         self.context = context
@@ -46,7 +50,7 @@ class Worker:
         self._link: Link | None = None
 
     def run(self) -> None:
-        """Work until the fetch is over or the source is dead."""
+        """Download data until the fetch ends or the source is dropped."""
         with self.context.changed:
             self.context.num_workers += 1
         try:
@@ -59,7 +63,7 @@ class Worker:
         except Over:
             pass
         except Exception as error:
-            self.context.fail(error)  # not the source's fault: the calling thread raises it
+            self.context.fail(error)  # This is not the source's fault, so the calling thread raises it.
         finally:
             self._drop_link()
             with self.context.changed:
@@ -75,7 +79,7 @@ class Worker:
         return self.source.dead is None
 
     def _once(self, link: Link) -> None:
-        """Take the next step with the source, and judge what came of it."""
+        """Make the next request to the source, and handle any error."""
         context, source = self.context, self.source
         try:
             self._pause()
@@ -88,11 +92,11 @@ class Worker:
             return
         except NotPublished:
             if source.ready:
-                context.kill(source, SourceError("it has withdrawn the version in the middle"))
+                context.kill(source, SourceError("the source has withdrawn the version during the fetch"))
             context.note(source, "has published nothing yet", PAUSE_S)
             return
         except Overdue:
-            context.note(source, "took too long over its share", MAX_PAUSE_S)
+            context.note(source, "was too slow to send its share", MAX_PAUSE_S)
         except wire.Stalled:
             source.total_stalls += 1
             source.num_stalls += self._is_news()
@@ -122,7 +126,7 @@ class Worker:
         link.close()
 
     def _is_news(self) -> bool:
-        """Say whether a trouble is new, not the one that another connection to the source just had."""
+        """Return True if a failure is new, and not one that another connection to the source just had."""
         return time.monotonic() >= self.source.resume_at
 
     @staticmethod
@@ -136,7 +140,7 @@ class Worker:
         self.context.check()
 
     def _wait_turn(self) -> None:
-        """Let the sources before this one answer first, for a moment, and send, if they are enough."""
+        """Wait briefly, so that earlier sources can respond first and, if they suffice, send all the data."""
         until = self.context.started + HEDGE_S * self.source.turn
         with self.context.changed:
             while not (self.context.hurry or self._is_needed()) and (left := until - time.monotonic()) > 0:
@@ -146,12 +150,12 @@ class Worker:
         manifest = self.context.manifest
         return manifest is not None and self.source.turn < manifest.num_chunks
 
-    # introduction
+    # Handshake
 
     def _introduce(self, link: Link) -> None:
-        """Make sure that the source holds the version; get the manifest if nobody has it yet."""
+        """Check that the source has the version, and download the manifest if no worker has it yet."""
         context, source = self.context, self.source
-        # An answer in time says more than none.
+        # Stay within the deadline, because a response is more informative than a timeout.
         wait_s = max(0.0, min(POLL_S, (self.context.deadline - time.monotonic()) / 2))
         query = f"wait={wait_s:.3f}"
         source.last = "was asked for the manifest"
@@ -163,7 +167,7 @@ class Worker:
                     context.manifest, context.reference = manifest, source
                     context.changed.notify_all()
             if manifest.etag != context.manifest.etag:
-                raise OtherLayout("its state has another layout than that of the other sources")
+                raise OtherLayout("the source's state has a different layout than the other sources' state")
         else:
             etag = {"If-Match": f'"{context.manifest.etag}"'}
             ask(link, context.version, f"data?{query}", etag, method="HEAD", wait_s=wait_s)
@@ -180,23 +184,24 @@ class Worker:
         except MalformedState as error:
             raise ProtocolError(str(error)) from error
         if manifest.version != self.context.version:
-            raise ProtocolError(f"its manifest is that of version {manifest.version[:200]!r}")
+            raise ProtocolError(f"the source sent the manifest of version {manifest.version[:200]!r}")
         return manifest
 
     def _add_streams(self, link: Link) -> None:
-        """Open more connections to this source, if there is work for them."""
+        """Open more connections to this source if there are enough chunks for them."""
         context = self.context
         assert context.manifest is not None
         num_sources = len(context.sources)
         wanted = min(context.settings.streams, context.manifest.num_chunks)
         if link.is_local:
-            wanted = min(wanted, len(os.sched_getaffinity(0)))  # more would take the caches from each other
+            # More streams than cores would compete for the CPU caches.
+            wanted = min(wanted, len(os.sched_getaffinity(0)))
         wanted = -(-wanted // num_sources)
         for _ in range(wanted - 1):
             self.context.start_thread(Worker(self.context, self.source, first=False).run)
 
     def _watch(self, link: Link, peer: Peer) -> None:
-        """Keep an eye on what another joiner has; others of its workers get the bytes."""
+        """Poll which chunks another joiner has. A second worker downloads those chunks."""
         context, source = self.context, self.source
         manifest, _, _ = context.work
         known = int(peer.have.sum()) if source.ready else -1
@@ -205,9 +210,9 @@ class Worker:
         reply = ask(link, context.version, query, wait_s=wait_s)
         raw = checked_body(link, reply, SMALL_BODY)
         if reply.headers.get("etag") != f'"{manifest.etag}"':
-            raise OtherLayout("its state has another layout than that of the sources")
+            raise OtherLayout("the other joiner's state has a different layout than the sources' state")
         if len(raw) != -(-manifest.num_chunks // 8):
-            raise Garbled("it does not say of each chunk whether it has it")
+            raise Garbled("the other joiner sent a chunk bitmap of the wrong length")
         have = np.unpackbits(np.frombuffer(raw, np.uint8), count=manifest.num_chunks).astype(np.bool_)
         with context.changed:
             peer.update(have, time.monotonic())
@@ -217,10 +222,10 @@ class Worker:
             context.start_thread(Worker(context, source, first=False).run)
         context.pause(float("inf") if have.all() else WATCH_S * len(context.peers))
 
-    # bytes
+    # Data
 
     def _next_extent(self) -> Extent | None:
-        """Wait for bytes to fetch; None once the source is dead."""
+        """Wait for the next extent to fetch and return it, or return None once the source is dropped."""
         context, source = self.context, self.source
         with context.changed:
             _, ledger, _ = context.work

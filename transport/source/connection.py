@@ -1,7 +1,8 @@
-"""One connection: read requests, send answers, within limits of size and time.
+"""Serve one connection: read requests and send responses, within size and time limits.
 
-Decides how bytes leave: in turns of some milliseconds, so that nobody who waits for the memory waits for the
-peer; and to a process on this machine, by saying where they are. What is answered is decided in `routes.py`.
+Data is sent in slices of a few milliseconds, so that a caller who waits to modify the memory never has to
+wait for a slow client. A client on the same host is sent the memory addresses instead of the data.
+`routes.py` decides the content of each response.
 """
 
 from __future__ import annotations
@@ -26,39 +27,39 @@ logger = logging.getLogger(__name__)
 
 PIECE: Final = 8 << 20
 LIVE_S: Final = 0.004
-"""About so long, twice at most, does `withdraw` wait for a peer that takes its time over live memory."""
+"""The usual seconds that `withdraw` waits for a slow reader of live memory; the maximum is twice this."""
 _NOTHING: Final = Request("", "", {}, {})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What one server allows."""
+    """The limits of one server."""
 
     connections: int = 256
     head_s: float = 5.0
-    """From connecting, or from the first byte of a later request, to the end of its head."""
+    """The seconds allowed for a request's headers, from connecting or from a later request's first byte."""
     idle_s: float = 60.0
-    """Between two requests."""
+    """The seconds that a connection may be idle between two requests."""
     stall_s: float = 10.0
-    """Without the client taking a byte of a response."""
+    """The seconds that a client may go without reading any byte of a response."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Service:
-    """What all connections of one server have in common."""
+    """The settings and state that all connections of one server share."""
 
     board: Board
     token: Callable[[], str]
     limits: Limits
     tls: ssl.SSLContext | None
     same_host: bool
-    """Hand memory over on this machine."""
+    """Whether clients on the same host may read this process's memory directly."""
     ended: Callable[[Connection], None]
-    """Told when one is over."""
+    """The callback that is called when a connection has closed."""
 
 
 class Connection:
-    """A connection that was accepted; `run` has to be called, on a thread of its own."""
+    """An accepted connection. Call `run` on a separate thread to serve it."""
 
     def __init__(self, service: Service, sock: socket.socket) -> None:
         self.sock = sock
@@ -69,23 +70,23 @@ class Connection:
         self._stopping = False
         self._buffer = bytearray()
         self.span = (0, 0)
-        """Which bytes of a data section are still to be sent."""
+        """The byte range of the data section that is still to be sent."""
         self._visited: Publication | None = None
         self._local = False
         self.task: Task | None = None
-        """`run`, once it has begun."""
+        """The task that executes `run`, once it has started."""
 
     def cut(self) -> None:
-        """End it now; any thread."""
+        """Abort the connection immediately. Any thread may call this method."""
         net.cut(self.sock)
 
     def stop(self) -> None:
-        """End it now, and answer nothing any more; any thread."""
+        """Abort the connection immediately and answer no more requests. Any thread may call this method."""
         self._stopping = True
         self.cut()
 
     def run(self) -> None:
-        """Answer requests until the connection ends."""
+        """Answer requests until the connection closes."""
         service = self._service
         try:
             self.sock.setblocking(True)
@@ -103,9 +104,9 @@ class Connection:
             while self._serve_one():
                 pass
         except (OSError, wire.Stalled, ValueError) as err:
-            logger.debug("a connection ended: %r", err)
+            logger.debug("a client connection closed: %r", err)
         except Exception:
-            logger.exception("a request could not be answered")
+            logger.exception("the state server failed to answer a request")
         finally:
             self._visit(None, _NOTHING)
             net.cut(self.sock)
@@ -138,13 +139,13 @@ class Connection:
         return not response.close and not self._stopping
 
     def _read_head(self) -> bytes | None:
-        """Return the next request's head; None when the client is gone or took too long."""
+        """Read the next request's headers; return None if the client disconnected or timed out."""
         limits = self._service.limits
         begun = bool(self._buffer) or not self.authorized
         deadline = time.monotonic() + (limits.head_s if begun else limits.idle_s)
         while (end := self._buffer.find(b"\r\n\r\n")) < 0:
             if len(self._buffer) > wire.MAX_HEAD:
-                raise wire.BadHead("the head of the request is too long")
+                raise wire.BadHead("the headers of the request are too long")
             left = deadline - time.monotonic()
             if left <= 0:
                 return None
@@ -164,7 +165,7 @@ class Connection:
         return head
 
     def _send(self, response: Response, request: Request) -> None:
-        """Send an answer: what a body of its own says, then bytes of a state, if there are any to send."""
+        """Send a response: first its own body, then its byte range of the state, if it has one."""
         stall_s, content = self._service.limits.stall_s, response.content
         if content is None or response.start == response.end or request.method == "HEAD":
             body = b"" if request.method == "HEAD" else response.body
@@ -185,16 +186,16 @@ class Connection:
                     at += n
                     self.span = (at, response.end)
             except Withdrawn as err:
-                raise ConnectionAbortedError("the state was withdrawn in the middle of an answer") from err
+                raise ConnectionAbortedError("the state was withdrawn in the middle of a response") from err
             finally:
                 self.span = (0, 0)
 
     def _hand_over(self, response: Response, request: Request, content: Publication) -> bool:
-        """Say where the bytes are, and keep them there until the joiner is done; False if that cannot be."""
+        """Send the data's addresses and wait until the joiner has read it; return False if not possible."""
         if near.MEMORY not in request.headers or not (self._local and self._service.same_host):
             return False
         if request.headers.get("host", "").rpartition(":")[2] != str(self.sock.getsockname()[1]):
-            return False  # it has called another port, and somebody stands in between
+            return False  # The client connected to a different port, so there is a proxy in between.
         with content.memory.reading(self.cut) as memory:
             place = near.place_of(memory.views(*self.span)) if memory.on_cpu else None
             if place is None or response.body:
@@ -207,7 +208,7 @@ class Connection:
         return True
 
     def _send_some(self, memory: Memory, start: int, end: int) -> int:
-        """Send what the peer takes within a few milliseconds; return how many bytes that was."""
+        """Send as much as the client accepts within a few milliseconds, and return the number of bytes."""
         if memory.on_cpu and self._service.tls is None:
             views = memory.views(start, min(end, start + PIECE))
             return wire.send_some(self.sock, list(islice(views, wire.IOV)))
@@ -228,7 +229,7 @@ class Connection:
             publication.visits.see(self, request.headers.get(FETCH, ""), request.headers.get(HAVE, ""))
 
     def gone(self) -> bool:
-        """Say whether the other side has closed the connection."""
+        """Return True if the client has closed the connection."""
         return wire.is_gone(self.sock)
 
 

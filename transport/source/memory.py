@@ -1,4 +1,4 @@
-"""Memory that others read, and when it may change again: not before the last of them has let go of it."""
+"""Track the readers of served memory, which must not change until the last reader has released it."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ logger = logging.getLogger(__name__)
 CUT_WAIT_S: Final = 10.0
 
 Views = Callable[[int, int], Iterator[memoryview]]
-"""Yields the memory of bytes from one to another, in order."""
+"""A function that yields the memory of a byte range, in order."""
 
 
 class Withdrawn(Exception):
-    """The state is not served any more."""
+    """The state is no longer served."""
 
 
 class Memory:
-    """The memory of a data section, and who reads it at the moment. Any thread may call."""
+    """The memory of a data section and its current readers. Any thread may call its methods."""
 
     def __init__(self, views: Views, *, on_cpu: bool = True, copy: torch.Tensor | None = None) -> None:
         self.views = views
         self.on_cpu = on_cpu
-        """A socket can send it."""
+        """True if the memory is host memory, which a socket can send directly."""
         self.copy = copy
-        """It is nobody's but ours."""
+        """The buffer behind the memory if it is a private copy, or None for the live tensors."""
         self.leaving = False
-        """Somebody waits for the end of all reading."""
+        """True while `close` waits for the readers to finish, and afterwards."""
         self._changed = threading.Condition()
         self._cuts: list[Callable[[], None]] = []
         self._answers = 0
@@ -45,7 +45,7 @@ class Memory:
 
     @contextlib.contextmanager
     def answering(self) -> Iterator[None]:
-        """Announce several readings, one after the other; to be waited for, unless that takes too long."""
+        """Mark a response that consists of several reads, so that `close` waits for it up to its timeout."""
         with self._changed:
             if self.leaving:
                 raise Withdrawn
@@ -59,7 +59,7 @@ class Memory:
 
     @contextlib.contextmanager
     def reading(self, cut: Callable[[], None]) -> Iterator[Memory]:
-        """Keep the memory as it is inside the block; `cut` is called from another thread to end it early."""
+        """Keep the memory unchanged inside the block. Another thread may call `cut` to abort the read."""
         with self._changed:
             if self._closed:
                 raise Withdrawn
@@ -72,9 +72,9 @@ class Memory:
                 self._changed.notify_all()
 
     def close(self, grace_s: float, *, answers: bool = True) -> None:
-        """Admit nobody any more; give those that there are `grace_s` to end, then cut them off.
+        """Refuse new readers, give the current readers `grace_s` seconds to finish, then disconnect them.
 
-        Without `answers`, only those are waited for who read at the moment.
+        If `answers` is false, wait only for the reads in progress and not for whole responses.
         """
         with self._changed:
             self.leaving = True
@@ -84,24 +84,26 @@ class Memory:
             late = list(self._cuts)
         if not late:
             return
-        logger.info("cutting off %d slow readers", len(late))
+        logger.info("disconnecting %d slow readers of the published state", len(late))
         for cut in late:
             cut()
         with self._changed:
             if not self._changed.wait_for(lambda: not self._cuts, CUT_WAIT_S):
-                # Their connections are dead, so whatever they still read reaches nobody.
-                logger.error("%d readers did not end", len(self._cuts))
-                self.copy = None  # not to be used again
+                # Their connections are closed, so any data that they still read reaches no client.
+                logger.error(
+                    "%d readers of the published state did not stop after being disconnected", len(self._cuts)
+                )
+                self.copy = None  # The buffer must not be reused.
 
 
 def copy_of(
     size: int, pieces: Iterable[tuple[int, Iterator[memoryview]]], copy: torch.Tensor | None = None
 ) -> Memory:
-    """Return memory of `size` bytes with all pieces in their places: that of an earlier copy, if it fits."""
+    """Copy the pieces to their offsets in a buffer of `size` bytes, reusing `copy` if it has that size."""
     if copy is None or copy.numel() != size:
         private = mmap.mmap(-1, max(1, size), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         with contextlib.suppress(OSError, AttributeError):
-            private.madvise(mmap.MADV_HUGEPAGE)  # else most of the time goes into new pages
+            private.madvise(mmap.MADV_HUGEPAGE)  # Without huge pages, page faults take most of the time.
         copy = torch.frombuffer(private, dtype=torch.uint8)[:size]
     for at, views in pieces:
         for view in views:
@@ -112,11 +114,11 @@ def copy_of(
 
 
 def available_memory() -> int:
-    """Return how many bytes may still be used, by the word of the machine and of this container."""
+    """Return the number of bytes of memory that are available on both the host and this container."""
     found = re.search(r"^MemAvailable:\s+(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
     free = int(found[1]) << 10 if found is not None else 0
     group = Path("/sys/fs/cgroup")
-    with contextlib.suppress(OSError, ValueError):  # no limit
+    with contextlib.suppress(OSError, ValueError):  # The container has no memory limit.
         limit, used = (group / "memory.max").read_text(), (group / "memory.current").read_text()
         free = min(free, int(limit) - int(used))
     return free

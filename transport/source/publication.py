@@ -1,8 +1,8 @@
-"""What a process serves: the state that it has published, and what it has verified of one that it fetches.
+"""Hold what a process serves: its published state, and the verified chunks of a state that it is fetching.
 
-Decides which memory is read: until `withdraw` that of the live tensors, then a copy of what is still owed.
-Checksums are computed when they are first asked for, so that publishing takes no longer for a large state
-than for a small one. Knows no HTTP.
+Clients read the live tensors until `withdraw` is called. After that they read a copy of the owed chunks,
+which are the chunks that the fetches in progress still need. Checksums are computed on first request, so
+publishing a large state takes no longer than publishing a small one. This module contains no HTTP code.
 """
 
 from __future__ import annotations
@@ -23,19 +23,21 @@ from transport.state.manifest import Manifest, checksum, dump
 logger = logging.getLogger(__name__)
 
 INLINE_HASHES: Final = 16 << 20
-"""Up to this size of state its checksums travel with the manifest: computing them takes about 1 ms."""
+"""The maximum state size in bytes for which the manifest includes the checksums (about 1 ms to compute)."""
 RETURN_S: Final = 1.0
-"""How long a fetch that is owed something may be without a connection."""
+"""The number of seconds that an unfinished fetch may be disconnected before its chunks are released."""
 MARGIN: Final = 1 << 30
-"""Memory that a copy leaves to all others."""
+"""The number of bytes of memory that must remain free after a copy is made."""
 Sender = Callable[["Publication", str, int, int], int | None]
-"""Begins to send a publication over a process group: given the group's name, whom to, and the first tag.
+"""A function that starts sending a publication over a process group.
 
-It returns our rank there; None if that cannot be."""
+Its arguments are the publication, the group's name, the receiving rank and the first tag. It returns this
+process's rank in the group, or None if it cannot send.
+"""
 
 
 class Publication:
-    """Bytes of one version that are served: all of them, or those of the chunks that have been added."""
+    """The served bytes of one version: either the whole state or only the chunks that have been added."""
 
     def __init__(
         self, manifest: Manifest, memory: Memory, *, whole: bool = True, sender: Sender | None = None
@@ -43,9 +45,9 @@ class Publication:
         self.manifest, self.version = manifest, manifest.version
         self.memory, self.sender = memory, sender
         self.whole = whole
-        """Others may ask for the manifest; else it is a joiner's, who serves those that fetch the same."""
+        """True for a whole state, with a manifest; False for the chunks that a joiner serves to its peers."""
         self.retired = False
-        """Only who is fetching it already still gets it."""
+        """True if only the fetches that have already started are still served."""
         self.visits = Visits(manifest.num_chunks, manifest.chunk)
         self._have: Mask = np.full(manifest.num_chunks, whole)
         self._changed = threading.Condition()
@@ -53,21 +55,21 @@ class Publication:
         self._manifests: dict[bool, bytes] = {}
 
     def bounds(self, chunk: int) -> tuple[int, int]:
-        """Return the range of bytes of a chunk."""
+        """Return the byte range of a chunk."""
         return chunk * self.manifest.chunk, min(self.manifest.size, (chunk + 1) * self.manifest.chunk)
 
     def add(self, chunk: int) -> None:
-        """Serve a chunk from now on."""
+        """Start serving a chunk."""
         with self._changed:
             self._have[chunk] = True
             self._changed.notify_all()
 
     def has(self, start: int, end: int) -> bool:
-        """Say whether all chunks of a range of bytes are here."""
+        """Return True if all chunks in a byte range are available."""
         return bool(self._have[start // self.manifest.chunk : -(-end // self.manifest.chunk)].all())
 
     def have(self, known: int, wait_s: float) -> bytes:
-        """Return one bit per chunk, the first in the highest bit; wait until there are more than `known`."""
+        """Wait until more than `known` chunks are available; return their bitmap, highest bit first."""
         with self._changed:
             self._changed.wait_for(lambda: self.retired or self._have.sum() > known, wait_s)
             if self.retired:
@@ -75,33 +77,34 @@ class Publication:
             return np.packbits(self._have).tobytes()
 
     def retire(self) -> None:
-        """Let nobody begin to fetch it any more."""
+        """Refuse new fetches of this publication."""
         with self._changed:
             self.retired = True
             self._changed.notify_all()
 
     def withdraw(self, grace_s: float, *, keep: bool) -> bool:
-        """Return once nobody reads the live memory any more; with `keep`, say whether anything is still owed.
+        """Wait until no client reads the live memory; return True if owed chunks are still being served.
 
-        What is owed is copied before, if there is memory for it, and goes on being served; otherwise those
-        who read have `grace_s` to end before they are cut off.
+        With `keep`, the chunks that unfinished fetches need are copied first and continue to be served,
+        provided that there is enough memory. Otherwise the readers get `grace_s` seconds to finish before
+        they are disconnected.
         """
         live, kept = self.memory, False
         if keep and (owed := self.visits.owed()).any():
             try:
                 kept = live.copy is not None or self._keep(owed)
             except (OSError, MemoryError) as error:
-                logger.warning("cannot keep what is owed of version %s: %s", self.version, error)
+                logger.warning("cannot copy version %s for the fetches in progress: %s", self.version, error)
         if not kept or self.memory is not live:
             live.close(grace_s, answers=not kept)
         return kept
 
     def _keep(self, owed: Mask) -> bool:
-        """Serve a copy of the chunks that are owed from now on, if there is memory for it."""
+        """Switch to serving a copy of the owed chunks; return False if there is not enough memory."""
         free, need = available_memory() - MARGIN, int(owed.sum()) * self.manifest.chunk
         if need > free:
             logger.warning(
-                "no memory to keep what is owed of version %s: it takes %d MiB, and %d are free",
+                "no memory to copy version %s for the fetches in progress: %d MiB are needed, %d MiB are free",
                 self.version,
                 need >> 20,
                 max(0, free) >> 20,
@@ -111,11 +114,11 @@ class Publication:
         places = map(self.bounds, np.flatnonzero(owed).tolist())
         copy = copy_of(self.manifest.size, ((start, live.views(start, end)) for start, end in places))
         for chunk in np.flatnonzero(~owed).tolist():
-            # Somebody may have the bytes, but not yet the checksum.
+            # A client may have received the chunk but not yet its checksum.
             self.hashes(chunk, chunk + 1, live)
         self._have, self.memory = owed, copy
         logger.info(
-            "kept %d MiB of version %s for those who are fetching it, in %.3f s",
+            "kept %d MiB of version %s for the fetches in progress, in %.3f s",
             need >> 20,
             self.version,
             time.monotonic() - begun,
@@ -123,7 +126,7 @@ class Publication:
         return True
 
     def manifest_json(self, memory: Memory, *, hashes: bool | None) -> bytes:
-        """Return the manifest as JSON; with None for `hashes`, it has them if the state is small."""
+        """Return the manifest as JSON. If `hashes` is None, include the checksums only for a small state."""
         manifest = self.manifest
         with_hashes = manifest.size <= INLINE_HASHES if hashes is None else hashes
         raw = self._manifests.get(with_hashes)
@@ -135,7 +138,7 @@ class Publication:
         return raw
 
     def hashes(self, first: int, last: int, memory: Memory) -> bytes:
-        """Return the checksums of chunks `first` up to but not including `last`, one after the other."""
+        """Return the concatenated checksums of the chunks from `first` up to but not including `last`."""
         result = []
         for chunk in range(first, last):
             digest = self._hashes[chunk]
@@ -148,7 +151,7 @@ class Publication:
 
 
 class Board:
-    """The place where publications hang; requests look here, and may wait for one."""
+    """The registry of publications, in which requests look up a publication or wait for one."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -156,7 +159,7 @@ class Board:
         self._closed = False
 
     def put(self, publication: Publication) -> None:
-        """Answer requests from this publication from now on."""
+        """Start answering requests from this publication."""
         with self._changed:
             self._here.append(publication)
             self._changed.notify_all()
@@ -164,7 +167,7 @@ class Board:
     def wait(
         self, version: str, timeout_s: float = 0.0, *, fetch: str = "", partial: bool = False
     ) -> Publication | None:
-        """Return the publication of this version, or else what is published now; wait for one of them."""
+        """Return the publication of this version, or otherwise the current one; wait if neither exists."""
 
         def find() -> Publication | None:
             there = [p for p in self._here if not p.retired or p.visits.knows(fetch)]
@@ -176,7 +179,7 @@ class Board:
             return find()
 
     def retire(self, *, whole: bool) -> list[Publication]:
-        """Let nobody begin to fetch what is here, and return it; without `whole`, only a joiner's part."""
+        """Refuse new fetches of the publications and return them; only partial ones unless `whole` is set."""
         with self._changed:
             retired = [p for p in self._here if not p.retired and (whole or not p.whole)]
             for publication in retired:
@@ -184,16 +187,16 @@ class Board:
         return retired
 
     def remove(self, publication: Publication) -> None:
-        """Serve nothing of a publication any more."""
+        """Stop serving a publication entirely."""
         with self._changed:
             self._here.remove(publication)
         publication.memory.close(0.0)
         publication.visits.cut()
 
     def linger(self, publication: Publication, linger_s: float) -> None:
-        """Remove a publication once nobody fetches it any more, or after `linger_s`; in a thread."""
+        """Start a thread that removes a publication once no client fetches it, or after `linger_s` seconds."""
 
-        def see_off() -> None:
+        def remove_when_idle() -> None:
             deadline = time.monotonic() + linger_s
             with self._changed:
                 while (left := deadline - time.monotonic()) > 0 and not self._closed:
@@ -202,10 +205,10 @@ class Board:
                     self._changed.wait(min(left, RETURN_S / 4))
             self.remove(publication)
 
-        threading.Thread(target=see_off, name="transport-linger", daemon=True).start()
+        threading.Thread(target=remove_when_idle, name="transport-linger", daemon=True).start()
 
     def close(self) -> None:
-        """Let all that wait return, and serve nothing that is owed any more."""
+        """Wake all waiting requests, and stop serving the chunks that were kept for unfinished fetches."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()

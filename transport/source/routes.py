@@ -1,19 +1,18 @@
-"""Decide what a request is answered with.
+"""Compute the response to each HTTP request.
 
-Knows no sockets: a request goes in, a response comes out, whose body is a range of live memory or a few
-bytes. All routes are under `/v1/<version>/`, the version percent-encoded:
+This module uses no sockets: it maps a request to a response, whose body is a range of live memory or a few
+bytes. All routes are under `/v1/<version>/`, where the version is percent-encoded:
 
-    manifest[?hashes=0|1]    the description of the state, see `state/manifest.py`
-    hashes?first=a&last=b    checksums of chunks a up to b, 16 bytes each
+    manifest[?hashes=0|1]    the description of the state; see `state/manifest.py`
+    hashes?first=a&last=b    the checksums of chunks a up to b, 16 bytes each
     state.safetensors        the whole state as a file
-    data                     its data section alone: the same bytes at the same offsets at all sources
-    rows?at=...              boxes of its tensors, see `rows.py`; `&digest=1`: the checksum of what these hold
-    sent?group=g&to=r&tag=t  nothing: the data section goes to a member of a process group, see `pg.py`
-    have?known=n             which chunks are here, one bit each, once they are more than n
+    data                     only the file's data section, which is identical at all sources
+    rows?at=...              slices of tensors (see `rows.py`), or their checksum with `&digest=1`
+    sent?group=g&to=r&tag=t  no data; sends the data section to a rank of a process group (see `pg.py`)
+    have?known=n             a bitmap of the available chunks, once there are more than n
 
-A joiner answers `have`, and `data` for the chunks that it has verified.
-
-`?wait=s` on any of them waits up to `s` seconds for a state to be published.
+A joiner answers `have`, and answers `data` for the chunks that it has verified.
+On any route, `?wait=s` waits up to `s` seconds for a state to be published.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from transport.wire import BadHead, parse_head
 MAX_WAIT_S: Final = 30.0
 MAX_HASHES: Final = 4096
 CHECKSUM: Final = "x-checksum-xxh3-128"
-"""Header of a response: checksum of its body, where no chunk's checksum covers it."""
+"""The response header that holds the checksum of a body that no chunk checksum covers."""
 
 REASONS: Final = {
     200: "OK", 206: "Partial Content", 304: "Not Modified", 400: "Bad Request", 401: "Unauthorized",
@@ -48,7 +47,7 @@ REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The parts of a request that matter here."""
+    """The parts of an HTTP request that the routes use."""
 
     method: str
     path: str
@@ -57,13 +56,13 @@ class Request:
 
     @property
     def keep_alive(self) -> bool:
-        """Say whether the client may send another request on this connection."""
+        """Return True if the client may send another request on this connection."""
         return self.headers.get("connection", "").lower() != "close"
 
 
 @dataclass(slots=True)
 class Response:
-    """What to answer: `body`, and after it bytes `start` to `end` of the content, if there is one."""
+    """An HTTP response, which consists of `body` followed by bytes `start` to `end` of `content`, if set."""
 
     status: int
     headers: dict[str, str] = field(default_factory=dict)
@@ -73,7 +72,7 @@ class Response:
     end: int = 0
     close: bool = False
     asked: Publication | None = None
-    """Of which publication something was asked for."""
+    """The publication that the request referred to."""
 
     @property
     def content_length(self) -> int:
@@ -82,7 +81,7 @@ class Response:
 
 
 def parse_request(raw: bytes) -> Request:
-    """Read the head of a request; raise `BadHead` for anything that this server does not accept."""
+    """Parse a request line and its headers; raise `BadHead` if this server does not accept the request."""
     first, headers = parse_head(raw)
     parts = first.split(" ")
     if len(parts) != 3 or parts[2] not in ("HTTP/1.1", "HTTP/1.0") or not parts[1].startswith("/"):
@@ -100,24 +99,24 @@ def parse_request(raw: bytes) -> Request:
 
 
 def authorized(request: Request, token: str) -> bool:
-    """Compare the token of a request with ours, in constant time."""
+    """Return True if the request has the server's token. The comparison takes constant time."""
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if not token:
-        return False  # not known yet
-    # Digests, so that not even the length of the token can be measured.
+        return False  # The server does not know its token yet.
+    # Compare digests, so that timing does not reveal even the length of the token.
     ours = hashlib.sha256(token.encode()).digest()
     theirs = hashlib.sha256(given.strip().encode("latin-1", "replace")).digest()
     return hmac.compare_digest(ours, theirs) and scheme.lower() == "bearer"
 
 
 def error(status: int, message: str, *, close: bool = False, **extra: str | None) -> Response:
-    """Return a response that says in JSON what is wrong."""
+    """Return an error response with a JSON body that describes the problem."""
     body = json.dumps({"error": message, **extra}).encode()
     return Response(status, {"Content-Type": "application/json"}, body, close=close)
 
 
 def respond(request: Request, token: str, board: Board) -> Response:
-    """Answer a request. May raise `Withdrawn`."""
+    """Return the response to a request. This function may raise `Withdrawn`."""
     if not authorized(request, token):
         return error(401, "the token is missing or wrong", close=True)
     if request.method not in ("GET", "HEAD"):
@@ -171,7 +170,7 @@ def _hashes(request: Request, publication: Publication) -> Response:
 
 
 def _checked(raw: bytes, kind: str = "application/octet-stream") -> Response:
-    """Return a response that carries its own checksum."""
+    """Return a response with the checksum of its body in a header."""
     return Response(200, {"Content-Type": kind, CHECKSUM: xxhash.xxh3_128_hexdigest(raw)}, raw)
 
 
@@ -180,7 +179,7 @@ def _data(request: Request, publication: Publication) -> Response:
 
 
 def _sent(request: Request, publication: Publication) -> Response:
-    """Have the whole state sent over a process group; answer with our rank there, or nothing."""
+    """Start sending the state over a process group; respond with this rank, or an empty body on failure."""
     manifest, query = publication.manifest, request.query
     if not _lists(request.headers.get("if-match", "*"), manifest.etag):
         return _differs(publication, manifest.etag)
@@ -202,7 +201,7 @@ def _rows(request: Request, publication: Publication) -> Response:
     except ValueError as why:
         return error(400, str(why))
     if not all(publication.has(item.offset, item.end) for item in items):
-        return error(404, "some of these bytes are served no more", latest=None)
+        return error(404, "some of the requested bytes are no longer served", latest=None)
     with publication.memory.reading(lambda: None) as memory:
         raw = rows.gather(items, memory.views)
     if request.query.get("digest") == "1":
@@ -211,7 +210,7 @@ def _rows(request: Request, publication: Publication) -> Response:
 
 
 def _file(request: Request, publication: Publication) -> Response:
-    # The header holds numbers of the state, which differ from version to version of one layout.
+    # The file header contains the state's scalar values, which differ between versions with the same layout.
     etag = f"{publication.manifest.etag}.{quote(publication.version, safe='')}"
     return _ranged(request, publication, etag, file_header(publication.manifest))
 
@@ -244,7 +243,7 @@ def _differs(publication: Publication, etag: str) -> Response:
 
 
 def _ranged(request: Request, publication: Publication, etag: str, header: bytes = b"") -> Response:
-    """Answer with a range of header and data section, or all of it, under the conditions of RFC 9110."""
+    """Respond with all or a range of the file header and data section, honoring RFC 9110 conditions."""
     size = len(header) + publication.manifest.size
     headers = {"ETag": f'"{etag}"', "Accept-Ranges": "bytes", "Content-Type": "application/octet-stream"}
     given = request.headers
@@ -261,7 +260,7 @@ def _ranged(request: Request, publication: Publication, etag: str, header: bytes
     ):
         wanted = parse_range(spec, size)
         if wanted is not None and not wanted:
-            response = error(416, f"there are {size} bytes")
+            response = error(416, f"the requested range is outside the content, which has {size} bytes")
             response.headers["Content-Range"] = f"bytes */{size}"
             return response
         if wanted is not None:
@@ -278,7 +277,7 @@ def _lists(condition: str, etag: str) -> bool:
 
 
 def parse_range(spec: str, size: int) -> tuple[int, int] | tuple[()] | None:
-    """Return start and end of a single range, () if it lies outside, None if it is to be ignored."""
+    """Return the start and end of a single byte range, () if it is unsatisfiable, or None to ignore it."""
     unit, _, span = spec.partition("=")
     first, dash, last = span.strip().partition("-")
     if unit.strip().lower() != "bytes" or not dash or "," in span or len(span) > 40:

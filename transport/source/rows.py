@@ -1,7 +1,7 @@
-"""Say in a few numbers which bytes of a data section make up a box of a tensor, and gather them.
+"""Describe compactly which bytes of a data section make up a slice of a tensor, and gather those bytes.
 
-A box is a number of equally long runs of bytes at regular distances. Knows no sockets; a source checks here
-what a client asks for.
+A box (a rectangular slice of a tensor) is a set of equally long byte runs at regular distances. This module
+uses no sockets. A source uses it to validate a client's request.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy.typing as npt
 from transport.source.memory import Views
 
 MAX_BYTES: Final = 16 << 20
-"""That one request may ask for, and that a box may have."""
+"""The maximum number of bytes in one request, and also in one box."""
 MAX_ITEMS: Final = 300
 MAX_DIMS: Final = 64
 
@@ -26,9 +26,10 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """Runs of `run` bytes, the first at `offset`; of all of them, in order, `length` bytes after `skip`.
+    """A strided set of runs of `run` bytes each, of which the first starts at byte `offset`.
 
-    `dims` says how they lie: pairs of a count and a distance in bytes, the outermost first.
+    The object selects `length` bytes of the concatenated runs, after skipping `skip` bytes. `dims` gives the
+    positions of the runs as pairs of a count and a distance in bytes, outermost dimension first.
     """
 
     offset: int
@@ -44,18 +45,18 @@ class Rows:
 
     @property
     def end(self) -> int:
-        """Return the byte past the last one of all runs."""
+        """Return the offset just past the last byte of the last run."""
         return self.offset + self.run + sum((n - 1) * distance for n, distance in self.dims)
 
     def part(self, start: int, end: int) -> Rows:
-        """Return bytes `start` to `end` of these."""
+        """Return the rows that select only bytes `start` to `end` of this selection."""
         return replace(self, skip=self.skip + start, length=end - start)
 
 
 def box_rows(
     base: int, itemsize: int, strides: Sequence[int], offset: Sequence[int], shape: Sequence[int]
 ) -> Rows:
-    """Return the rows of a box: `offset` and `shape` in elements, in a tensor at byte `base`."""
+    """Return the rows of a slice of the tensor at byte `base`; `offset` and `shape` are in elements."""
     start = base + itemsize * sum(o * s for o, s in zip(offset, strides, strict=True))
     run = itemsize
     dims: list[tuple[int, int]] = []
@@ -70,7 +71,7 @@ def box_rows(
 
 
 def dump(items: Sequence[Rows]) -> str:
-    """Return rows as text for a query."""
+    """Encode rows as text for a URL query."""
     return ";".join(
         ",".join(map(str, (r.offset, r.run, r.skip, r.length, *(n for dim in r.dims for n in dim))))
         for r in items
@@ -78,33 +79,33 @@ def dump(items: Sequence[Rows]) -> str:
 
 
 def parse(text: str, size: int) -> list[Rows]:
-    """Read rows of a data section of `size` bytes; ValueError says what is wrong with them."""
+    """Parse the rows of a data section of `size` bytes; raise ValueError if they are invalid."""
     items = []
     for part in text.split(";", MAX_ITEMS):
         numbers = [int(number) for number in part.split(",", 4 + 2 * MAX_DIMS)]
         if len(numbers) < 4 or len(numbers) % 2 or any(not 0 <= n < 1 << 62 for n in numbers):
-            raise ValueError("rows are offset, run, skip, length and pairs of a count and a distance")
+            raise ValueError("rows must consist of offset, run, skip, length and (count, distance) pairs")
         offset, run, skip, length, *rest = numbers
         rows = Rows(offset, run, skip, length, tuple(zip(rest[::2], rest[1::2], strict=True)))
         if not length or not run or any(n < 1 for n, _ in rows.dims) or rows.end > size:
-            raise ValueError("rows reach beyond the data")
+            raise ValueError("the rows are empty or extend beyond the data")
         if not skip + length <= run * rows.count <= MAX_BYTES:
-            raise ValueError("there are fewer bytes in these rows, or too many")
+            raise ValueError("the rows contain fewer bytes than requested, or exceed the size limit")
         items.append(rows)
     if sum(rows.length for rows in items) > MAX_BYTES:
-        raise ValueError(f"at most {MAX_BYTES} bytes at a time")
+        raise ValueError(f"a request may ask for at most {MAX_BYTES} bytes")
     return items
 
 
 def gather(items: Sequence[Rows], views: Views) -> bytes:
-    """Return a copy of the bytes of rows, one after the other."""
+    """Return a concatenated copy of the bytes that the rows select."""
     return b"".join(_gather(rows, _span(rows, views)) for rows in items)
 
 
 def _gather(rows: Rows, span: Bytes) -> bytes:
     shape, distances = [n for n, _ in rows.dims], [distance for _, distance in rows.dims]
     box = np.lib.stride_tricks.as_strided(span, (*shape, rows.run), (*distances, 1))
-    # Only those of the outermost parts that are asked for.
+    # Copy only the requested part of the outermost dimension.
     size = math.prod(box.shape[1:])
     first, last = rows.skip // size, -(-(rows.skip + rows.length) // size)
     start = rows.skip - first * size
@@ -112,7 +113,7 @@ def _gather(rows: Rows, span: Bytes) -> bytes:
 
 
 def _span(rows: Rows, views: Views) -> Bytes:
-    """Return the memory from the first to the last of these bytes; a copy, if it is in pieces."""
+    """Return the memory from the first to the last byte of the rows, as a copy if it is fragmented."""
     pieces = views(rows.offset, rows.end)
     first = next(pieces)
     if len(first) == rows.end - rows.offset:

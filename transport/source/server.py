@@ -1,7 +1,7 @@
-"""Accept connections, one thread for each, as many as may be.
+"""Accept connections up to a limit, and serve each one on its own thread.
 
-Decides who is let in: one that has not shown the token yet is the first to go when all places are taken.
-What happens on a connection is decided in `connection.py`.
+When the limit is reached, the oldest connection that has not presented the token is closed first.
+`connection.py` handles the requests on a connection.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 class Server:
-    """Listens on one address from its construction until `close`."""
+    """A server that listens on one address from its construction until `close`."""
 
     def __init__(
         self,
@@ -52,13 +52,13 @@ class Server:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop listening, cut all connections, and wait for their threads."""
+        """Stop listening, abort all connections, and wait for their threads to exit."""
         with self._lock:
             if self._closed:
                 return
             self._closed = True
             connections = list(self._connections)
-        net.cut(self._listener)  # wakes the thread
+        net.cut(self._listener)  # This wakes the accepting thread.
         self._thread.join()
         for connection in connections:
             connection.stop()
@@ -82,14 +82,17 @@ class Server:
             if self._closed:
                 sock.close()
                 return
-            places = [c for c in self._connections if not c.evicted]
-            if len(places) >= self._limits.connections:
-                strangers = [c for c in places if not c.authorized]
-                if not strangers or len(self._connections) >= 2 * self._limits.connections:
+            active = [c for c in self._connections if not c.evicted]
+            if len(active) >= self._limits.connections:
+                unauthorized = [c for c in active if not c.authorized]
+                if not unauthorized or len(self._connections) >= 2 * self._limits.connections:
                     sock.close()
-                    logger.warning("refused a connection: all %d places are taken", self._limits.connections)
+                    logger.warning(
+                        "refused a connection: the limit of %d connections is reached",
+                        self._limits.connections,
+                    )
                     return
-                oldest = min(strangers, key=lambda c: c.since)
+                oldest = min(unauthorized, key=lambda c: c.since)
                 oldest.evicted = True
                 oldest.cut()
             self._connections.add(connection)

@@ -1,7 +1,7 @@
-"""Who is fetching a published state, and which of its chunks are still owed to them.
+"""Track the clients that are fetching a published state, and the chunks that they still need.
 
-Decides what must be kept when the state is withdrawn in the middle. A fetch names itself in each request,
-and says which chunks it has; a client that does neither is owed the rest of the answer that it is getting.
+These owed chunks must be kept if the state is withdrawn during a fetch. A fetch sends its ID and a bitmap of
+its chunks with each request. A client that sends neither is owed only the rest of its current response.
 """
 
 from __future__ import annotations
@@ -16,34 +16,34 @@ import numpy as np
 import numpy.typing as npt
 
 FETCH: Final = "x-fetch"
-"""Header of a request: the name of the fetch that it belongs to."""
+"""The request header that holds the ID of the fetch."""
 HAVE: Final = "x-have"
-"""Header of a request: which chunks that fetch has, one bit each, in base64."""
+"""The request header that holds a base64 bitmap of the chunks that the fetch already has."""
 MAX_LISTED: Final = 1 << 16
-"""Chunks of a state whose fetch says which it has; the header would become too long for more."""
+"""The maximum number of chunks for which a fetch sends the bitmap; more would make the header too long."""
 MAX_FETCHES: Final = 1024
-"""Remembered, also after their connections have ended."""
+"""The maximum number of fetches that are remembered, including those whose connections have closed."""
 
 Mask = npt.NDArray[np.bool_]
-"""One flag per chunk."""
+"""A boolean array with one flag per chunk."""
 
 
 class Visitor(Protocol):
-    """One connection."""
+    """One client connection."""
 
     @property
     def span(self) -> tuple[int, int]:
-        """Return which bytes of the data section are still to be sent on it."""
+        """Return the byte range of the data section that is still to be sent on this connection."""
 
     def gone(self) -> bool:
-        """Say whether the other side has closed it."""
+        """Return True if the client has closed the connection."""
 
     def cut(self) -> None:
-        """End it."""
+        """Abort the connection."""
 
 
 class Visits:
-    """The connections to one published state. All methods may be called from any thread."""
+    """The connections to one published state. Any thread may call its methods."""
 
     def __init__(self, num_chunks: int, chunk: int) -> None:
         self._num_chunks, self._chunk = num_chunks, chunk
@@ -53,7 +53,7 @@ class Visits:
         self._last = time.monotonic()
 
     def see(self, visitor: Visitor, fetch: str, have: str) -> None:
-        """Note a request on a connection: of which fetch it is, if of any, and what that has."""
+        """Record a request on a connection, with its fetch's ID and chunk bitmap if it has them."""
         missing = None if not have else _parse(have, self._num_chunks)
         with self._lock:
             self._visitors[visitor] = fetch
@@ -64,13 +64,13 @@ class Visits:
                 self._missing[fetch] = missing
 
     def leave(self, visitor: Visitor) -> None:
-        """Note that a connection has ended."""
+        """Record that a connection has closed."""
         with self._lock:
             self._visitors.pop(visitor, None)
             self._last = time.monotonic()
 
     def owed(self) -> Mask:
-        """Return which chunks are still to be sent to somebody."""
+        """Return the chunks that at least one connected client still needs."""
         result = np.zeros(self._num_chunks, np.bool_)
         with self._lock:
             for visitor in self._here():
@@ -84,13 +84,13 @@ class Visits:
         return result
 
     def knows(self, fetch: str) -> bool:
-        """Say whether a fetch has been here."""
+        """Return True if a fetch with this ID has already made a request."""
         with self._lock:
             return bool(fetch) and fetch in self._missing
 
     @property
     def empty_s(self) -> float:
-        """Return for how long nobody has been connected."""
+        """Return the number of seconds since a client was last connected."""
         with self._lock:
             now = time.monotonic()
             if self._here():
@@ -98,7 +98,7 @@ class Visits:
             return now - self._last
 
     def cut(self) -> None:
-        """End all connections."""
+        """Abort all connections."""
         with self._lock:
             visitors = list(self._visitors)
         for visitor in visitors:
@@ -109,12 +109,12 @@ class Visits:
 
 
 def dump(have: Mask) -> str:
-    """Return which chunks a fetch has as the value of a header."""
+    """Encode the bitmap of the chunks that a fetch has as a header value."""
     return base64.b64encode(np.packbits(have).tobytes()).decode()
 
 
 def _parse(have: str, num_chunks: int) -> Mask | None:
-    """Return which chunks are missing; None when that is not to be understood."""
+    """Return the chunks that are missing according to a header value, or None if the value is invalid."""
     try:
         raw = base64.b64decode(have, validate=True)
     except (binascii.Error, ValueError):

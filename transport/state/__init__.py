@@ -1,1 +1,1 @@
-"""How a state becomes named tensors and bytes, and how bytes find their place in tensors; no sockets."""
+"""Convert a state to named tensors and bytes, and write received bytes into tensors, without sockets."""

@@ -1,6 +1,7 @@
-"""Cut tensors that are distributed in one way into the parts that another distribution needs.
+"""Split tensors with one sharding layout into the slices that another sharding layout needs.
 
-Pure geometry: a box is a part of a global tensor, of the shape that a rank holds, at an offset.
+This module only does geometry. A box is a rectangular slice of a global tensor, given by an offset and a
+shape, such as the shard that one rank holds.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A part of a tensor."""
+    """A rectangular slice of a tensor."""
 
     offset: tuple[int, ...]
     shape: tuple[int, ...]
@@ -23,14 +24,14 @@ class Box:
         return math.prod(self.shape)
 
     def within(self, outer: Box) -> tuple[slice, ...]:
-        """Return where it lies in a box that contains it."""
+        """Return the slices that select this box within a box that contains it."""
         return tuple(
             slice(a - b, a - b + n) for a, b, n in zip(self.offset, outer.offset, self.shape, strict=True)
         )
 
 
 def intersect(a: Box, b: Box) -> Box | None:
-    """Return what two boxes have in common, None if that is nothing."""
+    """Return the intersection of two boxes, or None if it is empty."""
     offset = tuple(map(max, a.offset, b.offset))
     ends = (min(x + n, y + m) for x, n, y, m in zip(a.offset, a.shape, b.offset, b.shape, strict=True))
     shape = tuple(end - start for start, end in zip(offset, ends, strict=True))
@@ -38,10 +39,10 @@ def intersect(a: Box, b: Box) -> Box | None:
 
 
 def cover(wanted: Box, held: Sequence[Box], prefer: int) -> list[tuple[int, Box]] | None:
-    """Return which part of a box to take from which of the boxes that others hold.
+    """Return which part of the `wanted` box to take from which of the `held` boxes.
 
-    Of several that hold the same, the one is taken that comes first from `prefer` on, so that different
-    ranks ask different ones. None if they leave something out, or overlap in part.
+    Among identical boxes, choose the first one at or after index `prefer`, so that different ranks ask
+    different sources. Return None if the held boxes leave a gap or partly overlap.
     """
     if not wanted.size:
         return []
@@ -58,7 +59,7 @@ def cover(wanted: Box, held: Sequence[Box], prefer: int) -> list[tuple[int, Box]
 
 
 def pieces(box: Box, limit: int) -> Iterator[Box]:
-    """Cut a box along its first dimensions into parts of at most `limit` elements each."""
+    """Split a box along its leading dimensions into parts of at most `limit` elements each."""
     if box.size <= limit:
         yield box
         return

@@ -31,7 +31,7 @@ _KINDS: Final = {layout: kind for kind, layout in _LAYOUTS.items()}
 
 
 class InPlace(NamedTuple):
-    """Takes the place of a subclass's first part among the received tensors."""
+    """A marker that replaces the first part of a tensor subclass in the list of received tensors."""
 
     tensor: torch.Tensor
 
@@ -85,7 +85,7 @@ def put_together(kind: str, details: dict[str, Any], parts: Mapping[str, Any]) -
             return first.tensor
         if isinstance(first, torch.Tensor) and kind_of(first) == SUBCLASS:
             return first  # an inner subclass has passed on the outermost tensor
-        raise MalformedState(f"a {details['type']} can only be received into an existing one")
+        raise MalformedState(f"a {details['type']} can only be received into an existing instance")
     values = parts["values"]
     if kind == "quantized" and "scales" in parts:
         return torch._make_per_channel_quantized_tensor(

@@ -194,7 +194,9 @@ def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
         if not tensor.is_contiguous():
             shape, stride = tuple(tensor.shape), tensor.stride()
             if overlaps_itself(shape, stride) and not same_stride(shape, entry.strides, stride):
-                raise StateMismatch(entry.name, "its elements share memory here, but not at the source")
+                raise StateMismatch(
+                    entry.name, "the tensor's elements share memory here, but not at the source"
+                )
             if not is_gapless(shape, stride):
                 continue  # its gaps may belong to another tensor
         leaves.append(Leaf(entry.name, tensor))
@@ -202,5 +204,5 @@ def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
     for first, *others in overlapping(leaves):
         for other in others:
             if blocks[other.index] != blocks[first.index]:
-                what = f"it shares memory with {first.leaf.path} here, but not at the source"
+                what = f"the tensor shares memory with {first.leaf.path} here, but not at the source"
                 raise StateMismatch(other.leaf.path, what)

@@ -1,7 +1,7 @@
-"""A safetensors file as a state to serve, and as the place to receive one.
+"""Serve a safetensors file as a state, and receive a state into a safetensors file.
 
-Decides how the header of a foreign file becomes a manifest, and when a received file gets its name. The
-bytes of a served file are its own pages; those of a received file go straight into its pages. No sockets.
+This module converts the header of any safetensors file into a manifest, and decides when a received file gets
+its final name. Both directions use memory-mapped files without an extra copy. It uses no sockets.
 """
 
 from __future__ import annotations
@@ -38,16 +38,18 @@ _NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0)
 
 
 def open_file(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUNK) -> Encoded:
-    """Return a safetensors file as a published state whose memory is the mapped file; nothing is copied.
+    """Memory-map a safetensors file and return it as a state that can be published, without copying it.
 
-    The file must not be written to or cut while it is served. Raises `MalformedState` or OSError.
+    The file must not be modified or truncated while it is served. Raise `MalformedState` or OSError on
+    failure.
     """
     path = Path(path)
     _check_file(path)
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         text = file.read(length)
-        # Private and writable, so that torch takes it; not reserved, so that it may exceed the memory.
+        # The mapping is private and writable because torch requires that. It is not reserved, so the file may
+        # be larger than the available memory.
         flags, access = mmap.MAP_PRIVATE | _NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE
         memory = torch.frombuffer(mmap.mmap(file.fileno(), 0, flags, access), dtype=torch.uint8)
     manifest = _read_header(text, version, chunk_bytes)
@@ -76,7 +78,8 @@ def _read_header(text: bytes, version: str, chunk_bytes: int) -> Manifest:
         start, end = item["data_offsets"]
         dtype, shape = names.get(item["dtype"], ""), tuple(item["shape"])
         if not dtype or math.prod(shape) * ITEMSIZES[dtype] != end - start:
-            dtype, shape = "uint8", (end - start,)  # this torch has no such dtype; its code is in the header
+            # This torch release lacks the dtype; the file header keeps its code.
+            dtype, shape = "uint8", (end - start,)
         tensors.append(TensorEntry(name, dtype, shape, None, len(blocks)))
         blocks.append(Block(start, end - start))
     tree = {entry.name: ["T", i] for i, entry in enumerate(tensors)}
@@ -84,9 +87,9 @@ def _read_header(text: bytes, version: str, chunk_bytes: int) -> Manifest:
 
 
 class FileSink:
-    """A file that comes into being: it has its name only once it is whole.
+    """A file that is being received, and that gets its final name only when it is complete.
 
-    A context manager; leaving it without `commit` removes what there is.
+    Use it as a context manager. Leaving the block without calling `commit` deletes the partial file.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -94,24 +97,24 @@ class FileSink:
         if self.path.is_dir():
             raise IsADirectoryError(f"{self.path} is a directory")
         self._part = self.path.with_name(f".{self.path.name[:200]}.{secrets.token_hex(4)}.part")
-        # Now, so that a folder that cannot be written to is noticed before anything is fetched.
+        # Create the file now, so that an unwritable directory is detected before anything is fetched.
         self._fd = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
 
     def destination(self, manifest: Manifest) -> Destination:
-        """Make the file as large as it will be, and return the places in it for the bytes to receive."""
+        """Allocate the file at its final size, and return a destination that writes into it."""
         header = file_header(manifest)
-        # Room first: a full disk is then an error here, and not a signal when a page is written to.
+        # Allocate first, so that a full disk raises an error here instead of SIGBUS when a page is written.
         os.posix_fallocate(self._fd, 0, len(header) + manifest.size)
         os.pwrite(self._fd, header, 0)
         memory = torch.frombuffer(mmap.mmap(self._fd, len(header) + manifest.size), dtype=torch.uint8)
-        # The data section as it is: one tensor of bytes.
+        # Treat the whole data section as one tensor of bytes.
         whole = TensorEntry("data", "uint8", (manifest.size,), None, 0)
         blocks = [Block(0, manifest.size)]
         bare = msgspec.structs.replace(manifest, blocks=blocks, tensors=[whole], tree=["T", 0])
         return Destination(bare, memory[len(header) :])
 
     def commit(self) -> None:
-        """Give the file its name, if it is a valid safetensors file."""
+        """Check that the file is a valid safetensors file, and rename it to its final name."""
         _check_file(self._part)
         self._part.replace(self.path)
 

@@ -1,8 +1,8 @@
-"""The description of a published state that goes ahead of its bytes, and the check of a foreign one.
+"""Define the manifest, which describes a published state, and validate manifests from other processes.
 
-Decides what a peer may claim. Pure: no sockets, no tensors' memory. A manifest describes a data section
-(blocks of bytes, one after the other), the tensors as strided views of these blocks (so that aliases and
-views of one storage are sent once) and the skeleton of the state.
+A manifest is sent before the data. It describes the data section (consecutive blocks of bytes), the tensors
+as strided views of these blocks (so that aliases and views of one storage are sent once), and the skeleton
+(the state's nested structure without its tensors). This module uses no sockets and no tensor memory.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MAX_CHUNK: Final = 1 << 30
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True):
-    """A run of bytes in the data section."""
+    """A contiguous byte range in the data section."""
 
     offset: int
     nbytes: int
@@ -46,12 +46,12 @@ class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
     dtype: str
     shape: tuple[int, ...]
     stride: tuple[int, ...] | None
-    """In elements; None when row-major."""
+    """The strides in elements, or None for a row-major tensor."""
     block: int
     offset: int = 0
-    """In bytes, from the start of the block."""
+    """The offset in bytes from the start of the block."""
     device: str = "cpu"
-    """The type of device that it lives on at the source."""
+    """The type of the device that holds the tensor at the source."""
     dist: DistSpec | None = None
 
     @property
@@ -61,46 +61,46 @@ class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def nbytes_spanned(self) -> int:
-        """Return the distance from the first to past the last byte."""
+        """Return the number of bytes from the tensor's first byte to just past its last byte."""
         return num_elements_spanned(self.shape, self.strides) * ITEMSIZES[self.dtype]
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a joiner must know before it can receive a state in place."""
+    """Everything that a joiner needs to know before it can receive a state in place."""
 
     format: int = FORMAT
     version: str = ""
     shard: str = "state"
-    """Unused; it remains for programs that read the manifests of the first release."""
+    """An unused field that remains for programs that read the manifests of the first release."""
     size: int
-    """Bytes in the data section."""
+    """The number of bytes in the data section."""
     chunk: int
-    """Bytes per checksum; the last chunk may be shorter."""
+    """The number of bytes that each checksum covers; the last chunk may be shorter."""
     algo: str = ALGORITHM
     etag: str
-    """Digest of the layout: two sources with the same one hold the same bytes at the same offsets."""
+    """A digest of the layout. Two sources with the same digest store each tensor at the same offset."""
     blocks: list[Block]
     tensors: list[TensorEntry]
     tree: Any
     """The skeleton of the state; `["T", i]` in it stands for `tensors[i]`."""
     hashes: str | None = None
-    """The checksums of all chunks in hexadecimal, one after the other; None when not computed yet."""
+    """The concatenated checksums of all chunks in hexadecimal, or None if they are not computed yet."""
     file_header: str | None = None
-    """The header of the safetensors file that is served; None when it follows from all the rest."""
+    """The header of the served safetensors file, or None if it can be derived from the other fields."""
 
     @property
     def num_chunks(self) -> int:
-        """Return how many chunks the data section has."""
+        """Return the number of chunks in the data section."""
         return -(-self.size // self.chunk)
 
 
 def find(blocks: Sequence[Block], start: int, end: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the number of each block in which bytes `start` to `end` lie, and from where to where in it."""
+    """Yield the index of each block that overlaps bytes `start` to `end`, and the overlap's range in it."""
     number = bisect.bisect_right(blocks, start, key=lambda block: block.offset) - 1
     while start < end:
         block = blocks[number]
         stop = min(end, block.offset + block.nbytes)
-        if start < stop:  # some blocks are empty
+        if start < stop:  # Skip empty blocks.
             yield number, start - block.offset, stop - block.offset
         start = stop
         number += 1
@@ -142,7 +142,7 @@ def dump(manifest: Manifest) -> bytes:
 
 
 def parse(raw: bytes | bytearray | memoryview) -> Manifest:
-    """Read a foreign manifest; raise `MalformedState` if it contradicts itself or exceeds a limit."""
+    """Parse an untrusted manifest; raise `MalformedState` if it is inconsistent or exceeds a limit."""
     if len(raw) > MAX_MANIFEST:
         raise MalformedState(f"the manifest has {len(raw)} bytes, more than {MAX_MANIFEST}")
     try:
@@ -154,11 +154,11 @@ def parse(raw: bytes | bytearray | memoryview) -> Manifest:
 
 
 def check(manifest: Manifest) -> None:
-    """Raise `MalformedState` unless the blocks tile the data section and every tensor lies in its block."""
+    """Raise `MalformedState` unless the blocks tile the data section and every tensor fits in its block."""
     if manifest.format != FORMAT or manifest.algo != ALGORITHM:
         raise MalformedState(
-            f"the manifest has format {manifest.format} with {manifest.algo}, this version of the "
-            f"package knows {FORMAT} with {ALGORITHM}"
+            f"the manifest has format {manifest.format} with {manifest.algo}, but this version of the "
+            f"package supports only format {FORMAT} with {ALGORITHM}"
         )
     if not MIN_CHUNK <= manifest.chunk <= MAX_CHUNK:
         raise MalformedState(f"a chunk size of {manifest.chunk} bytes is out of bounds")
@@ -168,7 +168,7 @@ def check(manifest: Manifest) -> None:
     for block in manifest.blocks:
         if block.offset != end or block.nbytes < 0:
             raise MalformedState(
-                f"a block at {block.offset} of {block.nbytes} bytes does not follow byte {end}"
+                f"the block of {block.nbytes} bytes at offset {block.offset} should start at offset {end}"
             )
         end += block.nbytes
     if end != manifest.size or manifest.num_chunks > MAX_CHUNKS:
@@ -176,7 +176,7 @@ def check(manifest: Manifest) -> None:
     for entry in manifest.tensors:
         _check_entry(entry, manifest.blocks)
     if manifest.hashes is not None and len(manifest.hashes) != 2 * HASH_BYTES * manifest.num_chunks:
-        raise MalformedState("the manifest has not one checksum for each chunk")
+        raise MalformedState("the manifest does not have exactly one checksum for each chunk")
     _check_tree(manifest)
 
 
@@ -184,9 +184,9 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
     name = entry.name[:200]
     itemsize = ITEMSIZES.get(entry.dtype)
     if itemsize is None:
-        raise MalformedState(f"tensor {name!r} has the dtype {entry.dtype[:40]!r}, unknown here")
+        raise MalformedState(f"tensor {name!r} has the unsupported dtype {entry.dtype[:40]!r}")
     if not 0 <= entry.block < len(blocks):
-        raise MalformedState(f"tensor {name!r} lies in block {entry.block}, which does not exist")
+        raise MalformedState(f"tensor {name!r} refers to block {entry.block}, which does not exist")
     if len(entry.shape) > MAX_DIMS or any(n < 0 for n in entry.shape):
         raise MalformedState(f"tensor {name!r} has an impossible shape")
     if entry.stride is not None and (
@@ -203,7 +203,7 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
 
 
 def _check_tree(manifest: Manifest) -> None:
-    """Each tensor must stand in the tree exactly once."""
+    """Raise `MalformedState` unless each tensor appears in the skeleton exactly once."""
     seen = bytearray(len(manifest.tensors))
     stack: list[Any] = [manifest.tree]
     while stack:
@@ -214,7 +214,7 @@ def _check_tree(manifest: Manifest) -> None:
             if node and node[0] in LEAF_TAGS:
                 index = node[1] if len(node) > 1 else None
                 if type(index) is not int or not 0 <= index < len(seen) or seen[index]:
-                    raise MalformedState("the skeleton refers to a tensor that does not exist, or twice")
+                    raise MalformedState("the skeleton refers to a missing tensor, or to one tensor twice")
                 seen[index] = 1
             else:
                 # A list's items follow its tag; strings among them are values, never references.

@@ -134,13 +134,16 @@ class _Matcher:
             self.walk(item, here.get(key, _MISSING), join_path(path, key), depth + 1)
         for key, mine in here.items():
             for extra in _tensor_paths(mine, join_path(path, key)) if there and key not in there else ():
-                raise StateMismatch(extra, "this tensor exists here, but not at the source: another model?")
+                raise StateMismatch(
+                    extra,
+                    "this tensor exists here, but not at the source; check that both use the same model",
+                )
 
     def _no_tensor(self, node: object, value: object, path: str) -> None:
         if node is None or value is _MISSING:
             return
         for extra in _tensor_paths(value, path):
-            raise StateMismatch(extra, f"here is a tensor, the source has {_kind(node)}")
+            raise StateMismatch(extra, f"the destination has a tensor, but the source has {_kind(node)}")
 
     def _tensor(self, index: int, value: object, path: str) -> None:
         entry, target = self._manifest.tensors[index], self.targets[index]
@@ -156,7 +159,9 @@ class _Matcher:
             else:
                 same = theirs == ours
             if not same:
-                raise StateMismatch(path, f"the source has {_text(*theirs)}, here is {_text(*ours)}")
+                raise StateMismatch(
+                    path, f"the source has {_text(*theirs)}, but the destination has {_text(*ours)}"
+                )
             if memory.data_ptr() != value.data_ptr() and (value.is_neg() or value.is_conj()):
                 target.finish = value.copy_  # a conjugate or negative view cannot be received in place
                 return
@@ -164,7 +169,7 @@ class _Matcher:
             if isinstance(value, DTensor) and dist is not None:
                 self._dtensors[dist.mesh_shape, dist.placements] = value
         elif isinstance(value, (dict, list, tuple, np.ndarray)):
-            raise StateMismatch(path, f"the source has a tensor, here is {_kind(value)}")
+            raise StateMismatch(path, f"the source has a tensor, but the destination has {_kind(value)}")
         elif self._boxes and entry.dist is not None:
             raise StateMismatch(path, "the source has a DTensor; create it here before fetching")
         else:
@@ -173,9 +178,9 @@ class _Matcher:
     def _memory(self, node: list[Any], value: object, path: str) -> None:
         entry, target = self._manifest.tensors[node[1]], self.targets[node[1]]
         if isinstance(value, torch.Tensor):
-            raise StateMismatch(path, "here is a tensor, the source has an array or bytes")
+            raise StateMismatch(path, "the destination has a tensor, but the source has an array or bytes")
         if entry.dtype != "uint8" or len(entry.shape) != 1 or entry.dist is not None or entry.device != "cpu":
-            raise MalformedState(f"{entry.name!r} is not a run of bytes")
+            raise MalformedState(f"{entry.name!r} is not a flat array of bytes")
         if node[0] != "n":
             target.finish = partial(_bytes, bytes if node[0] == "B" else bytearray)
             return
@@ -236,7 +241,7 @@ def _box(path: str, shape: tuple[int, ...], dist: DistSpec | None) -> Box:
     offset = (0,) * len(shape) if dist is None else dist.offset
     if offset is None:
         assert dist is not None
-        raise StateMismatch(path, f"a DTensor {dist.placements} cannot be put together from parts")
+        raise StateMismatch(path, f"a DTensor with placements {dist.placements} cannot be resharded")
     return Box(offset, shape)
 
 
@@ -244,5 +249,5 @@ def _text(dtype: str, shape: tuple[int, ...], dist: DistSpec | None) -> str:
     text = f"{dtype}[{', '.join(map(str, shape))}]"
     if dist is not None:
         text += f" of a DTensor [{', '.join(map(str, dist.shape))}] {dist.placements} on {dist.mesh_shape}"
-        text += f", from {dist.offset} on"
+        text += f" at offset {dist.offset}"
     return text

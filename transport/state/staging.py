@@ -17,7 +17,7 @@ from transport.state.tensors import memory_view
 
 PIECE: Final = 8 << 20
 RING: Final = 16
-"""The buffers in a ring: one for each stream of a fetch, and a few for chunks that await a checksum."""
+"""The number of buffers in a ring: one per stream of a fetch, and a few for chunks awaiting a checksum."""
 PATIENCE_S: Final = 0.1
 """How long to wait for a buffer when all are held by chunks that are incomplete or unverified."""
 

@@ -1,9 +1,9 @@
-"""Turn a state into a JSON skeleton plus a list of tensors, and back; never pickle.
+"""Convert a state to a JSON skeleton plus a list of tensors, and back, without pickle.
 
-Decides which types a state may hold and how each is written. Knows nothing of memory layout or of
-sockets. In the skeleton `null`, booleans, strings, finite floats and 64-bit integers stand for
-themselves, an object is a dict with string keys, and an array is `[tag, ...]` for everything else. The
-order of a dict is part of the state; that of a set is not.
+This module defines which types a state may contain and how each is encoded. It knows nothing about memory
+layout or sockets. In the skeleton, `null`, booleans, strings, finite floats and 64-bit integers represent
+themselves, an object is a dict with string keys, and every other value is an array `[tag, ...]`. The order of
+a dict is preserved; the order of a set is not.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from transport.state.dtypes import DTYPES, NAMES
 from transport.state.tensors import DistSpec, local_tensor
 
 MAX_DEPTH: Final = 128
-"""Containers nested deeper are refused; that also ends the walk of one that contains itself."""
+"""The maximum nesting depth of containers. The limit also catches a container that contains itself."""
 
 INLINE_BYTES: Final = 1024
-"""Bytes objects up to this size are written into the skeleton, larger ones travel as tensors."""
+"""The maximum size of a bytes object that is stored in the skeleton; larger ones are sent as tensors."""
 
 _FACTORIES: Final[dict[str, Callable[[], object]]] = {
     f.__name__: f for f in (int, float, str, bool, list, dict, set, tuple, bytes)
@@ -47,16 +47,16 @@ class Leaf:
 
 
 def flatten(state: object) -> tuple[Any, list[Leaf]]:
-    """Take a state apart; `["T", i]` in the tree stands for leaf i.
+    """Split a state into a skeleton and a list of leaves; `["T", i]` in the skeleton stands for leaf i.
 
-    Raises `UnsupportedState` (a TypeError) that names the path of a misfit.
+    Raise `UnsupportedState` (a TypeError) with the path of any value that cannot be encoded.
     """
     encoder = _Encoder()
     return encoder.encode(state, "", 0), encoder.leaves
 
 
 def unflatten(tree: object, leaves: Sequence[object]) -> object:
-    """Rebuild the state; `leaves[i]` is put where the tree says `["T", i]`."""
+    """Rebuild a state from its skeleton, replacing each `["T", i]` with `leaves[i]`."""
     try:
         return _Decoder(leaves).decode(tree, 0)
     except MalformedState:
@@ -66,7 +66,7 @@ def unflatten(tree: object, leaves: Sequence[object]) -> object:
 
 
 def numpy_dtype(name: object) -> np.dtype[Any]:
-    """Return the numpy dtype of this name, if it is one whose memory means the same everywhere."""
+    """Return the numpy dtype with this name, provided that its bytes mean the same in every process."""
     if not isinstance(name, str) or len(name) > 64:
         raise MalformedState("a numpy array has no dtype")
     dtype = np.dtype(name)
@@ -76,7 +76,7 @@ def numpy_dtype(name: object) -> np.dtype[Any]:
 
 
 def bytes_of_array(array: np.ndarray[Any, Any]) -> torch.Tensor:
-    """Return an array's memory as a flat uint8 tensor: shared when that is possible, else copied."""
+    """Return an array's memory as a flat uint8 tensor, which shares the memory if possible."""
     flat = np.ascontiguousarray(array).reshape(-1).view(np.uint8) if array.size else np.empty(0, np.uint8)
     if not flat.flags.writeable:
         flat = flat.copy()
@@ -84,7 +84,7 @@ def bytes_of_array(array: np.ndarray[Any, Any]) -> torch.Tensor:
 
 
 def join_path(path: str, key: object) -> str:
-    """Return the path of an item of a container."""
+    """Return the path of the item with this key in the container at `path`."""
     text = key if isinstance(key, str) else repr(key)
     return f"{path}/{text}" if path else text
 
@@ -93,7 +93,7 @@ class _Encoder:
     def __init__(self) -> None:
         self.leaves: list[Leaf] = []
         self._names: set[str] = {"__metadata__", ""}
-        self._inline = 0  # > 0 inside a key or a set, where no tensor may be
+        self._inline = 0  # Positive inside a dict key or a set, where tensors are not allowed.
 
     def encode(self, value: object, path: str, depth: int) -> Any:
         kind = type(value)
@@ -101,7 +101,9 @@ class _Encoder:
         if plain is not None:
             return plain(value)
         if depth >= MAX_DEPTH:
-            raise UnsupportedState(path, f"nested deeper than {MAX_DEPTH} levels, or contains itself")
+            raise UnsupportedState(
+                path, f"the value is nested deeper than {MAX_DEPTH} levels, or contains itself"
+            )
         if isinstance(value, torch.Tensor):
             return self._tensor(value, path)
         container = _CONTAINERS.get(kind)
@@ -109,7 +111,7 @@ class _Encoder:
             return container(self, value, path, depth + 1)
         return self._other(value, path)
 
-    # tensors and other memory
+    # Tensors and other values with memory
 
     def _add(self, path: str, tensor: torch.Tensor, dist: DistSpec | None = None) -> int:
         if self._inline:
@@ -158,11 +160,11 @@ class _Encoder:
         tag = "b" if type(value) is bytes else "ba"
         if self._inline or len(value) <= INLINE_BYTES:
             return [tag, base64.b64encode(value).decode("ascii")]
-        # A copy: torch refuses read-only memory, and a bytearray must not be locked against resizing.
+        # Copy the bytes: torch refuses read-only memory, and a bytearray must remain resizable.
         memory = torch.from_numpy(np.frombuffer(bytearray(value), np.uint8))
         return [tag.upper(), self._add(path, memory)]
 
-    # containers
+    # Containers
 
     def dict_(self, value: dict[Any, Any], path: str, depth: int) -> Any:
         if all(type(key) is str for key in value) and all(map(_is_utf8, value)):
@@ -170,7 +172,7 @@ class _Encoder:
         return ["d", *self.pairs(value, path, depth)]
 
     def ordered_dict(self, value: OrderedDict[Any, Any], path: str, depth: int) -> Any:
-        # Module.state_dict() hangs the version of each submodule on its result as an attribute.
+        # Module.state_dict() stores the version of each submodule in an attribute of its result.
         metadata = self.encode(getattr(value, "_metadata", None), join_path(path, "_metadata"), depth)
         return ["od", metadata, *self.pairs(value, path, depth)]
 
@@ -182,7 +184,7 @@ class _Encoder:
         return ["dd", name, *self.pairs(value, path, depth)]
 
     def pairs(self, value: dict[Any, Any], path: str, depth: int) -> list[Any]:
-        """Return keys and items in turn: an array for each pair might look like one with a tag."""
+        """Return alternating keys and values, because a [key, value] pair could look like a tagged array."""
         found: list[Any] = []
         for key, item in value.items():
             found += self._key(key, path, depth), self.encode(item, join_path(path, key), depth)
@@ -235,7 +237,7 @@ _SCALARS: Final[dict[type, Callable[[Any], Any]]] = {
     bool: lambda value: value,
     str: lambda text: text if _is_utf8(text) else ["u", text.encode("utf-8", "surrogatepass").hex()],
     int: lambda number: number if -(2**63) <= number < 2**63 else ["i", hex(number)],
-    # The bits of a NaN are part of the state as well.
+    # The bit pattern of a NaN is preserved too.
     float: lambda number: number if math.isfinite(number) else ["f", struct.pack(">d", number).hex()],
     complex: lambda number: ["x", struct.pack(">dd", number.real, number.imag).hex()],
 }
@@ -293,7 +295,7 @@ def _numpy_scalar(name: object, data: str) -> Any:
 
 
 LEAF_TAGS: Final = frozenset(("T", "n", "B", "BA"))
-"""Of what stands for a tensor, or for something whose memory travels as one."""
+"""The tags that stand for a tensor, or for a value whose memory is sent as a tensor."""
 _PLAIN: Final[dict[str, Callable[..., Any]]] = {
     "u": lambda data: bytes.fromhex(data).decode("utf-8", "surrogatepass"),
     "i": lambda data: int(data, 16),
