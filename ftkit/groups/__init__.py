@@ -1,1 +1,1 @@
-"""Process groups that can be torn down at any moment and formed anew with other members."""
+"""Process groups that can be aborted at any moment and formed again with different members."""

@@ -1,8 +1,9 @@
-"""Reduce a few numbers over the members of a quorum, over plain sockets: the vote that ends each step.
+"""Reduce a few numbers across a quorum's members over plain sockets, for the vote that ends each step.
 
-Decides nothing about the numbers. A vote over a process group wakes three threads on each side; here the
-thread that votes sends and receives by itself, along a tree: rank r reports to (r - 1) // FAN_OUT. Whoever
-fails closes all its connections, so that all members learn of it within a moment, whatever their place.
+This module does not interpret the numbers. A vote over a process group would wake three threads on each side;
+here the voting thread does its own sending and receiving. The ranks form a tree in which rank r sends its
+ballot (its values) to rank (r - 1) // FAN_OUT. A rank that fails closes all its connections, so every member
+notices the failure promptly, wherever it is in the tree.
 """
 
 from __future__ import annotations
@@ -24,34 +25,39 @@ from transport import net
 
 FAN_OUT = 32
 ALL = 2**32 - 1
-"""As `BallotBox.reduced`: this rank misses nobody."""
+"""The value of `BallotBox.reduced` with which this rank never reports that a peer is missing its vote."""
 _HEAD = struct.Struct("<IHcxI")
-"""Of each message: the round, the number of values, what they are (`q` or `d`), and `BallotBox.reduced`."""
+"""The message header: the round, the number of values, their type (`q` or `d`), and `BallotBox.reduced`."""
 _SAME = 8
-"""So many bytes of it are the same on all members."""
+"""The number of leading header bytes that must be equal on all members."""
 _WAITS = b"w"
-"""In place of what the values are, of which there are none: the parent waits for this ballot."""
+"""The type code of a message without values, which means that the parent is waiting for a ballot."""
 _PEEK_BYTES = 4096
 _SLICE_S = 0.02
 _MOST_VALUES = 0xFFFF
-"""What the header can count. When members meet, each tells a few numbers for every member of the quorum."""
+"""The most values that the header can count. At a rendezvous, each member sends a few values per member."""
 _TOKEN_BYTES = 16
 
 
 class BallotBox:
-    """The votes of one rank with its peers in one quorum.
+    """The connections over which one rank votes with its peers in one quorum.
 
-    One thread configures it, once, and then votes; `abort` and `close` may be called from any, also before.
+    One thread configures the box once and then votes. Any thread may call `abort` and `close`, even before
+    that.
     """
 
     def __init__(self, *, timeout_s: float, hostname: str = "") -> None:
-        """`timeout_s` bounds one vote; `hostname` is where to listen, by default where the store is seen."""
+        """Create an unconfigured box in which one vote may take `timeout_s` seconds.
+
+        `hostname` is the address to listen on; the default is the local address of the connection to the
+        store.
+        """
         self.timeout_s = timeout_s
         self.reduced = 0
-        """How many reductions this rank has begun in its step when it votes; others may wait for another."""
+        """The number of reductions that this rank started in its step; peers may be waiting for more."""
         self.rank = 0
         self.size = 0
-        """0: not configured yet."""
+        """The number of members, or 0 if the box is not configured yet."""
         self._hostname = hostname
         self._lock = threading.Lock()
         self._parent: socket.socket | None = None
@@ -61,35 +67,34 @@ class BallotBox:
         self._awaited: tuple[socket.socket, ...] = ()
         self._since = 0.0
         self._voter = 0
-        """The thread that votes."""
+        """The ID of the thread that votes."""
         self._sending = threading.Lock()
         self._waited_in = 0
-        """The round in which the children were told that this rank waits for them."""
+        """The last round in which this rank notified its children that it is waiting for them."""
         self.words: list[bytes] = []
-        """What the members have said when they met, in the order of their ranks."""
+        """The payloads that the members exchanged at the rendezvous, in rank order."""
         self._over: str | None = None
         self._aborted = False
 
-    # -- meeting -------------------------------------------------------------------------------------
+    # -- rendezvous ----------------------------------------------------------------------------------
 
     def configure(
         self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float, word: bytes | None = None
     ) -> None:
-        """Meet the `size` members at `store` (host:port) under `prefix`, which must be new.
+        """Connect to the `size` members through `store` (host:port) under `prefix`, which must be new.
 
-        With a `word`, which all or none must have, they tell each other that.
-
-        Raises GroupError within `timeout_s`; Aborted at once when `abort` is called meanwhile.
+        `word` is a payload to exchange with all members; either all members or none must pass one.
+        Raise GroupError within `timeout_s` on failure, or Aborted immediately if `abort` is called meanwhile.
         """
-        assert not self.size, "it is for one quorum"
+        assert not self.size, "a ballot box can be configured only once"
         self.rank, self.size = rank, size
         if size > 1:
             link = self._link = StoreLink(store)
             try:
-                self._check()  # an abort from here on ends every wait of the link
+                self._check()  # From here on, an abort interrupts every wait on the link.
                 self._meet(link, prefix, time.monotonic() + timeout_s, word)
             except (OSError, GroupError) as error:
-                self._fail(f"the votes of rank {rank} of {size} could not be set up: {error}")
+                self._fail(f"rank {rank} of {size} could not connect to its peers for voting: {error}")
                 self._close_all()
             finally:
                 self._link = None
@@ -114,10 +119,10 @@ class BallotBox:
             )
             self._keep(parent.sock, None)
         link.finish()
-        self._check()  # an abort meanwhile has not cut the connection that was made last
+        self._check()  # A concurrent abort may have missed the connection that was made last.
 
     def _let_in(self, link: StoreLink, expected: set[int], deadline: float) -> None:
-        """Wait for the children, whichever comes first, at an address that the store tells them."""
+        """Publish a listening address in the store, and accept this rank's children in any order."""
 
         def joined(peer: net.Peer, hello: bytes) -> None:
             expected.remove(int(hello))
@@ -129,7 +134,7 @@ class BallotBox:
             while expected:
                 self._check()
                 if time.monotonic() > deadline:
-                    raise GroupError(f"these ranks did not come: {', '.join(map(str, sorted(expected)))}")
+                    raise GroupError(f"these ranks did not connect: {', '.join(map(str, sorted(expected)))}")
                 server.turn(_SLICE_S)
         self._children.sort(key=lambda child: child[0])
 
@@ -145,19 +150,19 @@ class BallotBox:
     # -- voting --------------------------------------------------------------------------------------
 
     def highest(self, values: Sequence[int], *, timeout_s: float | None = None) -> list[int]:
-        """Return the greatest of all members' values, place by place; every member gets the same answer.
+        """Return the element-wise maximum of all members' values; every member gets the same result.
 
-        Raises GroupError when it failed or took longer than `timeout_s` (default: the box's own); Aborted
-        after `abort`.
+        Raise GroupError if the vote fails or takes longer than `timeout_s` (by default the box's timeout),
+        and Aborted after `abort`.
         """
         return list(map(int, self._vote("q", values, max, timeout_s)))
 
     def total(self, value: float, *, timeout_s: float | None = None) -> float:
-        """Return the sum of all members' values, added in the order of their ranks; raises like `highest`."""
+        """Return the sum of all members' values, added in rank order. Errors are as for `highest`."""
         return self.totals([value], timeout_s=timeout_s)[0]
 
     def totals(self, values: Sequence[float], *, timeout_s: float | None = None) -> list[float]:
-        """Return the sum of each of the values, in as few votes as they fit into; raises like `highest`."""
+        """Return the element-wise sums, using as few votes as possible. Errors are as for `highest`."""
         found: list[float] = []
         for start in range(0, len(values), _MOST_VALUES):
             part = values[start : start + _MOST_VALUES]
@@ -166,13 +171,14 @@ class BallotBox:
 
     @property
     def configured(self) -> bool:
-        """Whether votes can be cast."""
+        """Return True if the box is ready for votes."""
         return self._over is None and self.size > 0
 
     def waiting_since(self) -> float | None:
-        """Say since when a vote waits for its peers (monotonic clock); None when nothing is awaited.
+        """Return the monotonic time since which a vote has been waiting for peers, or None if none is.
 
-        Nor is it when the thread that votes is somewhere else: in a signal handler, with the answer in hand.
+        Also return None if the voting thread is running other code, such as a signal handler, with the
+        response already received.
         """
         awaited, since = self._awaited, self._since
         frame = sys._current_frames().get(self._voter) if awaited else None
@@ -183,28 +189,29 @@ class BallotBox:
             for sock in awaited:
                 poll.register(sock, select.POLLIN)
             return None if poll.poll(0) else since
-        except (OSError, ValueError):  # closed in this moment
+        except (OSError, ValueError):  # A socket was closed just now.
             return None
 
     def say_waiting(self) -> None:
-        """Let the children know that this rank waits for their ballots, once in each vote; any thread."""
+        """Notify the children, once per vote, that this rank waits for their ballots. This is thread safe."""
         number = self._round
         if self._awaited and self._waited_in != number:
             self._waited_in = number
-            told = _HEAD.pack(number, 0, _WAITS, self.reduced)
+            notice = _HEAD.pack(number, 0, _WAITS, self.reduced)
             with self._sending, suppress(OSError):
                 for _, sock in self._children:
-                    sock.send(told, socket.MSG_DONTWAIT)
+                    sock.send(notice, socket.MSG_DONTWAIT)
 
     def is_missed(self, reduced: int) -> bool:
-        """Say whether a neighbour waits for this rank's next ballot, and had begun fewer reductions.
+        """Return True if a neighbor started fewer reductions and is waiting for this rank's next ballot.
 
-        When this rank waits for one of these meanwhile, both wait for ever. Any thread, between two votes.
+        If this rank is meanwhile waiting for one of the extra reductions, the two ranks are deadlocked. Any
+        thread may call this method between two votes.
         """
         for sock in self._all() if self.configured else ():
             with suppress(OSError):
                 found = sock.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-                if found[6:7] == _WAITS:  # the last one counts: others are from earlier rounds
+                if found[6:7] == _WAITS:  # Only the last notice counts; the others are from earlier rounds.
                     found = found[(len(found) // _HEAD.size - 1) * _HEAD.size :]
                 if len(found) >= _HEAD.size:
                     number, _, _, theirs = _HEAD.unpack_from(found)
@@ -219,7 +226,7 @@ class BallotBox:
         merge: Callable[[float, float], float],
         timeout_s: float | None,
     ) -> Sequence[float]:
-        assert 0 < len(values) <= _MOST_VALUES, "a ballot has some values, and not too many"
+        assert 0 < len(values) <= _MOST_VALUES, "a ballot is empty or has too many values"
         self._check()
         if self.size == 1:
             return values
@@ -231,7 +238,7 @@ class BallotBox:
             why = "timed out" if isinstance(error, BlockingIOError | TimeoutError) else str(error)
             self._fail(f"a vote of rank {self.rank} of {self.size} failed: {why}")
             self._check()
-            raise AssertionError from error  # _check has raised
+            raise AssertionError from error  # Unreachable, because _check has raised.
         finally:
             self._awaited = ()
 
@@ -256,7 +263,7 @@ class BallotBox:
         return values
 
     def _gather(self, head: bytes, body: struct.Struct, limit: float) -> dict[int, Sequence[float]]:
-        """Read every child's ballot, whichever comes first; one that has died is noticed at once."""
+        """Read the children's ballots in order of arrival, so that a dead child is noticed immediately."""
         waiting = {sock.fileno(): (rank, sock) for rank, sock in self._children}
         if len(waiting) == 1:
             ((rank, sock),) = waiting.values()
@@ -287,24 +294,25 @@ class BallotBox:
             data += _receive(sock, size - len(data))
             while data[6:7] == _WAITS and len(data) >= len(head):
                 data = data[len(head) :]
-            if len(data) >= len(head) and data[:_SAME] != head[:_SAME]:  # it may be shorter than what is due
-                raise GroupError("the members vote on different things")
+            # Check the header early, because a mismatched message may be shorter than expected.
+            if len(data) >= len(head) and data[:_SAME] != head[:_SAME]:
+                raise GroupError("the members are in different votes: the round or the values do not match")
         if limit != self.timeout_s:
             net.set_timeouts(sock, recv_s=self.timeout_s)
         return body.unpack_from(data, len(head))
 
-    # -- the end -------------------------------------------------------------------------------------
+    # -- shutdown ------------------------------------------------------------------------------------
 
     def abort(self, why: str = "") -> None:
-        """End a vote or a `configure` in flight at once; any thread, any time. Idempotent."""
+        """Interrupt a running vote or `configure` immediately. This is thread safe and idempotent."""
         with self._lock:
             self._aborted = True
-            self._over = self._over or why or "the votes were aborted"
+            self._over = self._over or why or "voting was aborted"
         self._cut()
 
     def close(self) -> None:
-        """Abort, and free the sockets."""
-        self.abort("the votes are closed")
+        """Abort the box and close its sockets."""
+        self.abort("the voting connections are closed")
         self._close_all()
 
     def _all(self) -> list[socket.socket]:
@@ -331,7 +339,7 @@ class BallotBox:
         if self._over is not None:
             raise Aborted(self._over) if self._aborted else GroupError(self._over)
         if not self.size:
-            raise GroupError("the votes are not configured; call configure() first")
+            raise GroupError("voting is not configured; call configure() first")
 
 
 def _receive(sock: socket.socket, most: int) -> bytes:

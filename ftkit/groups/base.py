@@ -1,13 +1,13 @@
-"""A process group that can be torn down at any moment and formed anew with other members.
+"""Define a process group that can be aborted at any moment and formed again with different members.
 
-Decides who may use which session (one underlying torch group, good for one quorum) and when: `configure`
-builds one within a deadline or gives up at once when told to; `abort` ends it and returns only when
-nothing can write into the tensors any more. How a session is built and ended is the subclass's affair.
-Knows nothing of quorums, votes or etcd.
+A session is one underlying torch process group, which is valid for one quorum. This module controls when a
+session may be used. `configure` builds a session within a deadline, or fails immediately when it is aborted.
+`abort` ends the session, and returns only when nothing can write to the tensors any more. Subclasses
+implement how a session is built and ended. This module knows nothing about quorums, votes or etcd.
 
-A collective never raises for the state of the group: it returns a Work whose `wait()` raises `Aborted`
-after `abort()`, and `GroupError` after any other failure, or when the group was never configured; so do
-the futures of `get_future()`.
+Launching a collective never raises because of the group's state. It returns a Work whose `wait()` raises
+`Aborted` after `abort()`, and `GroupError` after any other failure or if the group was never configured. The
+futures from `get_future()` fail in the same way.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ Tensors = torch.Tensor | Sequence[torch.Tensor]
 DEFAULT_TIMEOUT_S = 60.0
 
 _DRAIN_S = 30.0
-"""How long `abort` waits for pending operations; they end in milliseconds unless something is badly wrong."""
+"""The seconds that `abort` waits for pending operations, which normally end within milliseconds."""
 
 
 class _Absent(NamedTuple):
-    """Why there is no session."""
+    """The reason why the group has no session."""
 
     kind: type[GroupError]
     why: str
@@ -54,12 +54,12 @@ class _Absent(NamedTuple):
 
 
 class ProcessGroup(DeprecatedGroupNames, ABC):
-    """A process group whose members change; `timeout_s` is how long one collective may take.
+    """A process group whose members can change. One collective may take up to `timeout_s` seconds.
 
-    `timeout` is a synonym, a `timedelta` or seconds, as torch and torchft call it.
+    `timeout`, a `timedelta` or seconds, is the name that torch and torchft use for the same setting.
 
-    One thread configures and launches collectives at a time; `abort`, `errored` and `close` may be called
-    from any thread at any moment. `prefix` must be new for each rendezvous: a quorum's id, say.
+    Only one thread at a time may configure the group and launch collectives. Any thread may call `abort`,
+    `errored` and `close` at any moment. `prefix` must be new for each rendezvous, for example a quorum's ID.
     """
 
     takes_host_tensors: ClassVar[bool] = True
@@ -67,7 +67,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     def __init__(self, timeout: timedelta | float | None = None, *, timeout_s: float | None = None) -> None:
         if timeout is not None and timeout_s is not None:
-            raise ConfigError("give a process group `timeout` or `timeout_s`, not both: they mean the same")
+            raise ConfigError("give a process group `timeout` or `timeout_s`, not both: they are synonyms")
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
         given = timeout_s if timeout is None else timeout
@@ -85,21 +85,23 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     @abstractmethod
     def _build(self, attempt: Attempt) -> Session:
-        """Meet the peers and make a session; runs on the attempt's own thread."""
+        """Connect to the peers and build a session. This runs on the attempt's own thread."""
 
     def configure(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> None:
-        """Form the group of `size` ranks that meet at `store` (host:port) under `prefix`.
+        """Form a group of `size` ranks through a rendezvous at `store` (host:port) under `prefix`.
 
-        Raises GroupError, which says who failed, within `timeout_s`; Aborted at once when `abort()` is
-        called meanwhile. A group that is configured already ends: at once when an operation is pending or has
-        failed, else once the new one has formed. So a peer that has not quite finished the last collective
-        of the old group, because the members agreed in it to change, still gets its result.
+        On failure, raise a GroupError that names the failed rank within `timeout_s`. Raise Aborted
+        immediately if `abort()` is called meanwhile.
+
+        A previously configured group ends immediately if it has a pending or failed operation, and otherwise
+        once the new group has formed. A peer that has not quite finished the old group's last collective, in
+        which the members agreed to reconfigure, therefore still gets its result.
         """
         if not 0 <= rank < size:
-            raise ConfigError(f"rank {rank} does not fit a group of {size}")
+            raise ConfigError(f"rank {rank} is out of range for a group of size {size}")
         split_address(store)
         with self._configuring:
-            self._end_session("the process group is being configured anew", gently=True)
+            self._end_session("the process group is being reconfigured", gently=True)
             leftovers, self._leftovers = self._leftovers, []
             attempt = Attempt(self._build, store, prefix, rank, size, timeout_s, leftovers)
             with self._lock:
@@ -110,7 +112,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                 self._await(attempt)
             finally:
                 if not attempt.settled.is_set():
-                    attempt.give_up("the wait for it was interrupted")
+                    attempt.give_up("the wait for the rendezvous was interrupted")
                 with self._lock:
                     self._attempt = None
                     session = attempt.take()
@@ -143,12 +145,13 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
             if error is not None:
                 raise error
         finally:
-            del error  # it would refer to itself through this frame
+            del error  # Avoid a reference cycle through this frame.
 
     def abort(self, why: str = "") -> None:
-        """Make every pending collective and a running `configure` fail at once; from any thread, idempotent.
+        """Make all pending collectives and a running `configure` fail immediately.
 
-        Returns when the pending operations have ended. Afterwards `configure` may be called again.
+        This method is thread safe and idempotent, and returns once the pending operations have ended.
+        `configure` may be called again afterwards.
         """
         reason = why or "the process group was aborted"
         with self._lock:
@@ -170,7 +173,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                 self._absent = _Absent(Aborted, reason)
         if session is None:
             return
-        # Two threads may abort at once: both wait for the end, one puts the session away.
+        # If two threads abort at once, both wait for the operations to end, and one retires the session.
         drained = gently or session.drain(_DRAIN_S)
         if not drained:
             logger.error("operations of %s were still pending %.0f s after its abort", self, _DRAIN_S)
@@ -182,13 +185,13 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                 self._leftovers.append(session)
 
     def close(self) -> None:
-        """Abort, free everything, and refuse to be configured again; idempotent."""
+        """Abort the group, free its resources and refuse any later `configure`. This is idempotent."""
         with self._lock:
             self._closed = True
         self.abort("the process group is closed")
         with self._lock:
             leftovers, self._leftovers = self._leftovers, []
-        # An operation that was left behind holds this up until its timeout: do not wait for it here.
+        # An abandoned operation blocks the freeing until its timeout, so do not wait for it here.
         freeing = _free(leftovers)
         freeing.join(1.0)
 
@@ -205,22 +208,22 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     @property
     def configured(self) -> bool:
-        """Say whether there is a group that has not been aborted."""
+        """Return True if the group is configured and has not been aborted."""
         session = self._session
         return session is not None and session.aborted is None
 
     @property
     def rank(self) -> int:
-        """This process's rank in the current group; GroupError when there is none."""
+        """Return this process's rank in the current group; raise GroupError if it is not configured."""
         return self.session().rank
 
     @property
     def size(self) -> int:
-        """The number of ranks in the current group; GroupError when there is none."""
+        """Return the number of ranks in the current group; raise GroupError if it is not configured."""
         return self.session().size
 
     def errored(self) -> Exception | None:
-        """Return why the current group is of no use any more, None while all is well."""
+        """Return the error that has made the current group unusable, or None if the group is healthy."""
         session = self._session
         if session is None:
             return self._absent.error()
@@ -229,25 +232,27 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         return session.problem()
 
     def session(self) -> Session:
-        """Return that of the current group; GroupError when there is none."""
+        """Return the current group's session; raise GroupError if the group is not configured."""
         session = self._session
         if session is None or session.aborted is not None:
             raise self._absent.error()
         return session
 
     def hidden_fds(self) -> list[int]:
-        """Return the descriptors that a forked child must let go of."""
-        return []  # the session and the attempt hide theirs
+        """Return the file descriptors that a forked child must release."""
+        return []  # The session and the attempt report their own descriptors.
 
     def forget_in_child(self) -> None:
-        """Start anew in a forked child: the sessions are the parent's."""
+        """Reset the group in a forked child, because its sessions belong to the parent."""
         self._lock = threading.Lock()
         self._configuring = threading.Lock()
         self._session, self._attempt, self._leftovers = None, None, []
-        self._absent = _Absent(GroupError, "the group is the parent process's; call configure() in this one")
+        self._absent = _Absent(
+            GroupError, "the process group belongs to the parent process; call configure() in this process"
+        )
 
     def _usable(self) -> Session | FailedWork:
-        """Return the session, or what a launch without one comes to; under the lock."""
+        """Return the session, or a FailedWork if there is no usable session. The caller holds the lock."""
         session = self._session
         if session is None:
             return FailedWork(self._absent.error())
@@ -264,7 +269,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def allreduce(
         self, tensors: Tensors, op: ReduceOp.RedOpType = ReduceOp.SUM, *, timeout_s: float | None = None
     ) -> Work:
-        """Reduce each tensor over all ranks, in place; `timeout_s` replaces the group's for this once."""
+        """Reduce each tensor across all ranks in place; `timeout_s` overrides the group's timeout."""
         options = dist.AllreduceOptions()
         if timeout_s is not None:
             options.timeout = timedelta(seconds=timeout_s)
@@ -294,7 +299,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def reduce_scatter(
         self, output: torch.Tensor, inputs: Sequence[torch.Tensor], op: ReduceOp.RedOpType = ReduceOp.SUM
     ) -> Work:
-        """Reduce `inputs` (one per rank) over all ranks and keep the one of this rank in `output`."""
+        """Reduce `inputs` (one tensor per rank) across all ranks and store this rank's in `output`."""
         options = dist.ReduceScatterOptions()
         options.reduceOp = op  # type: ignore[assignment]
         many = list(inputs)
@@ -316,7 +321,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         return self._launch(lambda backend: backend.alltoall_base(output, input, *sizes, options))
 
     def barrier(self) -> Work:
-        """End when all ranks have come here."""
+        """Start a barrier, which completes when all ranks have reached it."""
         return self._launch(lambda backend: backend.barrier(dist.BarrierOptions()))
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:

@@ -1,7 +1,7 @@
-"""Sum a small tensor in one round: each rank sends its own to all, and all add up in one order.
+"""Sum a small tensor in one round: each rank sends its tensor to all ranks, which add them in rank order.
 
-gloo's ring takes several rounds for each rank, however little there is to send. Among four ranks of one
-machine this takes half as long, among two three quarters.
+gloo's ring all-reduce takes several rounds per rank, however small the tensor is. On one host, this method
+takes half as long with four ranks, and three quarters as long with two.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from ftkit.groups.base import ProcessGroup
 from ftkit.groups.halves import HalvedWork
 
 _MOST_RANKS, _MOST_BYTES = 8, 4096
-"""Beyond these it would send much more than the ring does."""
+"""The limits beyond which this method would send much more data than the ring all-reduce."""
 
 
 def is_small(tensor: torch.Tensor, group: ProcessGroup) -> bool:
-    """Say whether that pays, alike on all ranks; NCCL has its own ways for small tensors."""
+    """Return True, on all ranks alike, if a direct sum is faster. NCCL optimizes small tensors itself."""
     return 0 < tensor.nbytes <= _MOST_BYTES and group.takes_host_tensors and group.size <= _MOST_RANKS
 
 
@@ -35,7 +35,7 @@ _MOST_SPARE = 32
 
 
 class DirectWork(HalvedWork):
-    """The sum of a flat tensor in flight; it has a second half only."""
+    """A pending direct sum of a flat tensor, which has only the second phase of a `HalvedWork`."""
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:
         super().__init__(group, tensor)
@@ -57,5 +57,5 @@ class DirectWork(HalvedWork):
             _spare[self._key] = self._buffers
 
     def is_completed(self) -> bool:
-        """Say whether no peer is waited for any more."""
+        """Return True if the data of all peers has arrived or the exchange has failed."""
         return self._inner.is_completed()

@@ -1,9 +1,10 @@
-"""Process groups over gloo (CPU tensors), with the abort that gloo lacks.
+"""Provide process groups over gloo (CPU tensors), and add the abort that gloo lacks.
 
-When a peer dies, gloo tells only its neighbours in the ring, and `ProcessGroupGloo.abort()` does nothing.
-But an operation ends at once when its connection does. So each configure makes a gloo device of its own
-and notes the epoll instance that drives it; abort shuts down every connection which that instance watches.
-torch's experimental reconfigure (2.14) is no better here: its abort leaves operations pending as well.
+When a peer dies, gloo notifies only its neighbors in the ring, and `ProcessGroupGloo.abort()` does nothing.
+However, an operation fails immediately when its connection closes. Each `configure` therefore creates its own
+gloo device and records the epoll instance that drives it, and an abort shuts down every connection that this
+instance watches. torch's experimental reconfigure (2.14) does not help, because its abort also leaves
+operations pending.
 """
 
 from __future__ import annotations
@@ -33,22 +34,22 @@ from ftkit.groups.threads import process_ends
 logger = logging.getLogger(__name__)
 
 _TRIED_S = 0.002
-"""CPU time in which gloo's thread has looked at all of its connections, many times over."""
+"""The CPU seconds after which gloo's thread has certainly polled all its connections many times."""
 
 _SETTLED_S = 0.1
-"""How long it may take until what looks like gloo's, but is another thread's, can be told from it."""
+"""The maximum seconds to wait until gloo's socket or thread can be told apart from an unrelated new one."""
 
 _LOOK_S = 0.05
-"""How often a session that is over looks whether what was left behind in it has ended."""
+"""The seconds between checks of whether the abandoned operations of an ended session have completed."""
 
 _device_lock = threading.Lock()
 
 
 class _Device:
-    """A gloo device, and where to find the sockets that it drives."""
+    """A gloo device, and the information needed to find its sockets."""
 
     def __init__(self, torch_device: Any, poller: int, listener: Descriptor | None, loop: int = 0) -> None:
-        """`loop` is the id of the thread that drives the sockets."""
+        """Wrap a device. `loop` is the ID of the thread that drives its sockets."""
         self.torch_device = torch_device
         self._poller = poller
         self._listener = listener
@@ -57,17 +58,17 @@ class _Device:
         self._left_at_s = 0.0
 
     def connections(self) -> list[Descriptor]:
-        """Return what the device watches now beside its listener, whose end would be that of the process."""
+        """Return the device's connections without its listener, whose shutdown would kill the process."""
         found = sockets.targets(self._poller) if self._listener is not None else []
-        # Without the listener the number has gone to another one.
+        # If the listener is missing, the descriptor number now belongs to another epoll instance.
         return [d for d in found if d != self._listener] if self._listener in found else []
 
     def cut(self) -> bool:
-        """Shut all connections down; say whether all that were left are stuck.
+        """Shut down all connections, and return True if every remaining connection is stuck.
 
-        When one operation has failed in the middle of another connection's message, gloo knows no more where
-        to put the rest: it never reads on there, nor sees the end, and tries again and again. What was
-        unread and still is, when gloo's thread has worked on since, nobody will ever read.
+        If one operation fails in the middle of another connection's message, gloo no longer knows where to
+        put the rest. It then never reads from that connection, never sees it close, and retries endlessly.
+        Data that is still unread after gloo's thread has had more CPU time will never be read.
         """
         left = [(d, unread) for d in self.connections() if (unread := sockets.cut(d)) is not None]
         worked_s = sockets.ran_s(self._loop) if left else 0.0
@@ -76,21 +77,21 @@ class _Device:
         return not left or worked_s > self._left_at_s + _TRIED_S
 
     def hush(self) -> None:
-        """Keep gloo's thread from trying again and again to read what is stuck; after `cut` only."""
+        """Stop gloo's thread from endlessly polling the stuck connections. Call this only after `cut`."""
         for descriptor, _ in self._left:
             sockets.hush(self._poller, descriptor)
 
     def fds(self) -> list[int]:
-        """Return the descriptors that a forked child must let go of."""
+        """Return the file descriptors that a forked child must release."""
         if self._listener is None:
             return []
-        # The epoll instance too: the child shares it, and could take our sockets off its list.
+        # Include the epoll instance: the child shares it and could unregister the parent's sockets.
         return [self._poller, self._listener.fd, *(d.fd for d in self.connections() if sockets.is_open(d))]
 
     def hang_up_on_ourselves(self, size: int) -> None:
-        """End gloo's wait for a peer that is to connect to us: play the peer, then close.
+        """Stop gloo's wait for an incoming peer by connecting as that peer and then disconnecting.
 
-        A peer introduces itself with the number of the pair that it wants, counted from 0.
+        A peer identifies itself with the zero-based number of the pair that it wants.
         """
         sock = None if self._listener is None else sockets.borrow(self._listener)
         if sock is None:
@@ -109,10 +110,11 @@ class _Device:
 
 
 def _make_device(hostname: str, interface: str) -> _Device:
-    """Make a gloo device and find its epoll instance: the one that watches a new listening socket.
+    """Create a gloo device and find its epoll instance, which is the one watching a new listening socket.
 
-    Should another thread begin to listen in the same instant, two would fit. Then wait a moment, for that
-    one may soon stop to listen, and otherwise try again. The new thread is the one that drives the device.
+    If another thread starts listening at the same moment, there are two candidates. In that case, wait
+    briefly for the other listener to close, and otherwise try again. The new thread is the one that drives
+    the device.
     """
     for _ in range(10):
         with _device_lock:
@@ -131,22 +133,23 @@ def _make_device(hostname: str, interface: str) -> _Device:
             sockets.close_on_exec([found[0][1]])
             _let_others_finish(loops[0])
             return _Device(torch_device, *found[0], loops[0])
-    raise GroupError("cannot tell gloo's sockets from those of other threads, which keep opening new ones")
+    raise GroupError("cannot identify gloo's sockets, because other threads keep opening listening sockets")
 
 
 def _let_others_finish(loop: int) -> None:
-    """Keep gloo's thread from interrupting those that it works with.
+    """Stop gloo's thread from preempting the threads that it works with.
 
-    While another thread holds a connection's lock, gloo's spins: it looks again and again whether it can be
-    had. If it has interrupted that very thread, on its processor, both stand still until the scheduler's next
-    tick, 4 ms later. As a batch thread it gets as much time as before, but waits for the other to pause.
+    gloo's thread spins while another thread holds a connection's lock. If it has preempted that thread on the
+    same CPU, both stall until the scheduler's next tick, 4 ms later. With the batch policy, gloo's thread
+    gets as much CPU time as before, but waits until the other thread yields.
     """
-    with suppress(AttributeError, OSError):  # not Linux; or forbidden, then it is slower
+    # This is not Linux, or the call is forbidden; collectives are then just slower.
+    with suppress(AttributeError, OSError):
         os.sched_setscheduler(loop, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _new_listeners(before: set[int]) -> list[tuple[int, Descriptor]]:
-    """Return each listening socket that was not there before, after the epoll instance that watches it."""
+    """Return an (epoll instance, socket) pair for each listening socket that is not in `before`."""
     return [
         (poller, target)
         for poller in sockets.pollers()
@@ -156,7 +159,7 @@ def _new_listeners(before: set[int]) -> list[tuple[int, Descriptor]]:
 
 
 def _new_loops(before: set[int]) -> list[int]:
-    """Return the new threads; of several, those that say that they are gloo's, which takes a moment."""
+    """Return the new threads. If there are several, wait briefly for those with gloo's thread name."""
     found = list(sockets.threads() - before)
     until = time.monotonic() + _SETTLED_S
     while len(found) > 1 and time.monotonic() < until:
@@ -170,14 +173,14 @@ def _new_loops(before: set[int]) -> list[int]:
 def _create(hostname: str, interface: str) -> Any:
     chosen = {"interface": interface} if interface else {"hostname": hostname}
     try:
-        # Lazy connections would be made in the middle of a step.
+        # Lazy connections would be opened in the middle of a step.
         return dist.ProcessGroupGloo.create_device(**chosen, lazy_init=False)
-    except TypeError:  # torch before 2.8 connects eagerly always
+    except TypeError:  # torch before 2.8 always connects eagerly.
         return dist.ProcessGroupGloo.create_device(**chosen)
 
 
 class _LinkStore(Store):
-    """What gloo publishes its addresses through: torch's store interface over our link."""
+    """An adapter from torch's store interface to a `StoreLink`, through which gloo publishes addresses."""
 
     def __init__(self, link: StoreLink) -> None:
         super().__init__()
@@ -204,8 +207,9 @@ class _GlooSession(Session):
         return device is None or device.cut()
 
     def at_rest(self) -> bool:
-        # An operation whose message is half received or half sent when its connection goes is not told by
-        # gloo, and sleeps until its timeout. Other groups' threads count too: then this takes longer.
+        # If a connection closes while a message is partly sent or received, gloo does not notify the
+        # operation, which sleeps until its timeout. The threads of other groups count too, which only makes
+        # this take longer.
         return sockets.supported() and sockets.threads_sleep("pt_gloo_runloop")
 
     def hush(self) -> None:
@@ -213,14 +217,15 @@ class _GlooSession(Session):
             self._device.hush()
 
     def free(self) -> None:
-        # The backend's destructor waits for them as well, but would go on when the process ends.
+        # The backend's destructor also waits for these operations, but would keep waiting at process exit.
         while not all(work.is_completed() for work in (*self.left_behind, *self.pending)):
             if process_ends():
                 sockets.leak(self)
                 return
             time.sleep(_LOOK_S)
         self.left_behind.clear()
-        # The device ends within 10 ms, and holds the GIL meanwhile unless the backend is the last to hold it.
+        # Destroying the device takes up to 10 ms, and holds the GIL unless the backend has the last
+        # reference.
         self._device = None
         super().free()
 
@@ -230,10 +235,11 @@ class _GlooSession(Session):
 
 
 class ProcessGroupGloo(ProcessGroup):
-    """A reconfigurable gloo group.
+    """A reconfigurable gloo process group.
 
-    `interface` (a network interface) or `hostname` say where to listen for the peers; by default at the
-    address from which the rendezvous store is reached, which is the loopback when the store is there.
+    `interface` (a network interface) or `hostname` sets where to listen for peers. The default is the local
+    address of the connection to the rendezvous store, which is the loopback address if the store is on
+    loopback.
     """
 
     def __init__(
@@ -251,7 +257,7 @@ class ProcessGroupGloo(ProcessGroup):
             raise ConfigError("this build of torch has no gloo")
         if not sockets.supported():
             logger.warning(
-                "this system does not say which sockets are gloo's: an abort waits for its timeout"
+                "cannot identify gloo's sockets on this system, so aborted collectives wait for their timeout"
             )
         self._hostname = hostname
         self._interface = interface

@@ -1,4 +1,4 @@
-"""A reduction in two halves: what each rank has made of the first is sent in the second."""
+"""Run a reduction in two phases, where each rank sends in the second what it computed from the first."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from ftkit.groups.work import in_stream_order
 
 
 class HalvedWork(Work):
-    """Both halves in flight, one after the other; whoever waits starts the second.
+    """A pending reduction of two consecutive collectives, of which `wait()` launches the second.
 
-    All ranks must therefore wait for several of them in one order.
+    All ranks must therefore wait for their pending reductions in the same order.
     """
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:
-        """A subclass starts the first half, as `_inner`; `tensor` holds the result in the end."""
+        """Prepare a reduction into `tensor`. The subclass launches the first phase as `_inner`."""
         super().__init__()
         self._group, self._session, self._tensor = group, group.session(), tensor
         self._inner: Work
         self._turned = self._done = False
 
     def _turn(self) -> Work:
-        """Start the second half, from what the first has brought."""
+        """Launch the second phase from the results of the first phase."""
         raise NotImplementedError
 
     def _end(self) -> None:
-        """Put the result where it belongs."""
+        """Write the final result into the tensor."""
         raise NotImplementedError
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the tensor holds the result; raise GroupError or Aborted when that has failed."""
+        """Wait until the tensor holds the result; raise GroupError or Aborted if the reduction fails."""
         until = None if timeout is None else monotonic() + timeout.total_seconds()
         if not self._turned:
             self._wait(until)
             with self._session.writing:
-                if not self._turned:  # else another thread has waited, too
+                if not self._turned:  # Another waiting thread may have launched it already.
                     self._check()
                     self._inner, self._turned = self._turn(), True
         if not self._done:
@@ -51,12 +51,12 @@ class HalvedWork(Work):
                     self._check()
                     self._end()
                     self._done = True
-        elif until is not None:  # on a device it may have failed since
+        elif until is not None:  # On a device, the collective may have failed since the last wait.
             self._wait(until)
         return True
 
     def _check(self) -> None:
-        """After an abort the tensor, and the group, may belong to the next quorum."""
+        """Raise after an abort, because the tensor and the group may now belong to the next quorum."""
         if self._session.aborted is not None:
             raise Aborted(self._session.aborted)
 
@@ -68,15 +68,15 @@ class HalvedWork(Work):
 
     @property
     def in_stream_order(self) -> bool:
-        """Whether `wait()` makes only a device wait."""
+        """Return True if `wait()` blocks only the device's stream and not the CPU."""
         return in_stream_order(self._inner)
 
     def is_completed(self) -> bool:
-        """Say whether nothing is left to be waited for, or the group has failed."""
+        """Return True if the reduction has finished or the group has failed."""
         return self._done or (self._inner.is_completed() and self._group.errored() is not None)
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Return a future that is complete: this waits."""
+        """Wait for the reduction, and return a future that is already complete."""
         future: torch.futures.Future[Any] = torch.futures.Future()
         try:
             self.wait()
@@ -87,5 +87,5 @@ class HalvedWork(Work):
         return future
 
     def result(self) -> list[torch.Tensor]:
-        """Return the tensor."""
+        """Return a list that contains the reduced tensor."""
         return [self._tensor]

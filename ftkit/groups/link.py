@@ -1,7 +1,7 @@
-"""A member's connection to the store of a rendezvous, every wait on which can be ended from another thread.
+"""Connect a member to a rendezvous store, with waits that another thread can interrupt.
 
-The store's host may be dead, frozen or cut off: each wait has a deadline, and `cut` ends it at once.
-Knows the store's messages, and nothing of torch.
+The store's host may be dead, frozen or partitioned, so every wait has a deadline and `cut` interrupts it
+immediately. This module knows the store's messages and does not use torch.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ class StoreLink:
     """One member's connection to a store, for one rendezvous."""
 
     def __init__(self, address: str) -> None:
-        """`address` is the store's, with its token."""
+        """Create an unconnected link. `address` is the store's address, including its token."""
         self.address = without_token(address)
         self._token = address.partition("#")[2].encode()
         self.local_host = ""
-        """The address of this machine that the store sees: the one to listen on for the peers."""
+        """This host's address as the store sees it, which is the address to listen on for peers."""
         self._connection: net.Connection | None = None
         self._is_cut = False
         self._deadline = 0.0
         self._values: dict[str, bytes] = {}
 
     def join(self, prefix: str, rank: int, size: int, deadline: float) -> None:
-        """Connect, and enter the room of this prefix.
+        """Connect to the store and join the rendezvous with this prefix.
 
-        `deadline` (monotonic) bounds this and all later waits. Raises GroupError if nobody listens there,
-        there is no answer, or the store's token is another.
+        `deadline` (monotonic time) limits this wait and all later waits. Raise GroupError if nothing listens
+        at the address, the store does not respond, or its token is different.
         """
         self._deadline = deadline
         host, port = split_address(self.address)
@@ -52,21 +52,21 @@ class StoreLink:
         self._check()
 
     def wait_all(self, deadline: float) -> bool:
-        """Wait until all members are there; say whether they came before `deadline`."""
+        """Wait until all members have joined; return False if `deadline` passes first."""
         return self._wait("all", deadline) is not None
 
     def missing(self, deadline: float) -> list[int]:
-        """Ask which ranks have not come; empty when the store does not answer."""
+        """Return the ranks that have not joined, or an empty list if the store does not respond."""
         self._send("missing")
         answer = self._wait("missing", deadline)
         return [] if answer is None else [int(rank) for rank in answer[1]]
 
     def set(self, key: str, value: bytes) -> None:
-        """Publish a value to the others in the room."""
+        """Publish a value to the other members of the rendezvous."""
         self._send("set", key, value)
 
     def get(self, key: str) -> bytes:
-        """Wait until somebody has published this key; raise GroupError when a member breaks off."""
+        """Wait for a key to be published and return its value; raise GroupError if a member disconnects."""
         if key not in self._values:
             self._send("get", key)
             while key not in self._values:
@@ -77,47 +77,47 @@ class StoreLink:
         return self._values[key]
 
     def finish(self) -> None:
-        """Say that this member has what it needs, and hang up."""
-        if self._connection is not None:  # a group of one has no need of a store
-            with suppress(GroupError):  # the group has formed: what becomes of the store is all the same
+        """Notify the store that this member has completed the rendezvous, and disconnect."""
+        if self._connection is not None:  # A group of one rank needs no store.
+            with suppress(GroupError):  # The group has formed, so a failure of the store no longer matters.
                 self._send("done")
         self.close()
 
     def cut(self) -> None:
-        """End every wait on this connection, now and later; from any thread."""
+        """Interrupt all current and future waits on this connection. Any thread may call this method."""
         self._is_cut = True
         if self._connection is not None:
             net.cut(self._connection.sock)
 
     def close(self) -> None:
-        """Hang up; only the thread that waits on the link may do this."""
+        """Close the connection. Only the thread that waits on the link may call this method."""
         if self._connection is not None:
             self._connection.close()
 
     def _check(self) -> None:
         if self._is_cut:
-            raise GroupError(f"the connection to the store at {self.address} was cut")
+            raise GroupError(f"the connection to the store at {self.address} was aborted")
 
     def _send(self, *message: Any) -> None:
-        assert self._connection is not None, "it has joined"
+        assert self._connection is not None, "join() must be called first"
         try:
             self._connection.send(msgspec.msgpack.encode(message))
         except OSError as error:
-            raise GroupError(f"the store at {self.address} is lost: {error}") from error
+            raise GroupError(f"the connection to the store at {self.address} is lost: {error}") from error
 
     def _wait(self, kind: str, deadline: float) -> list[Any] | None:
-        """Return the next message of a kind, None at the deadline."""
-        assert self._connection is not None, "it has joined"
+        """Return the next message of the given kind, or None if the deadline passes."""
+        assert self._connection is not None, "join() must be called first"
         while True:
             try:
                 message = msgspec.msgpack.decode(self._connection.recv(deadline), type=list)
             except TimeoutError:
                 return None
             except (OSError, ValueError, RecursionError) as error:
-                raise GroupError(f"the store at {self.address} is lost: {error}") from error
+                raise GroupError(f"the connection to the store at {self.address} is lost: {error}") from error
             if message[0] == kind:
                 return message
             if message[0] == "lost":
-                raise GroupError(f"rank {message[1]} broke off during the rendezvous at {self.address}")
+                raise GroupError(f"rank {message[1]} disconnected during the rendezvous at {self.address}")
             if message[0] == "refused":
-                raise GroupError(f"the store at {self.address} refuses: {message[1]}")
+                raise GroupError(f"the store at {self.address} refused this rank: {message[1]}")

@@ -1,11 +1,11 @@
-"""Process groups over NCCL (CUDA tensors): a new communicator for each quorum, aborted when it is over.
+"""Provide process groups over NCCL (CUDA tensors), with a new communicator for each quorum.
 
-Waiting for a collective makes the current stream wait, not the CPU. That it has ended well on the device is
-known only to who waits with a timeout, and that is what a vote does. A thread per session aborts the
-communicator when a collective fails or takes too long: torch's own watchdog would end the process. So does
-this module only when the abort itself hangs.
+Waiting for a collective blocks the current stream, not the CPU. Only a wait with a timeout, which a vote
+uses, confirms that the collective succeeded on the device. Each session has a thread that aborts the
+communicator when a collective fails or times out, whereas torch's own watchdog would terminate the process.
+This module terminates the process only if the abort itself hangs.
 
-Tested with torch's classes on an emulated device (`tests/emulator`), not yet on a GPU.
+The module is tested with torch's classes on an emulated device (`tests/emulator`), and not yet on a GPU.
 """
 
 from __future__ import annotations
@@ -37,37 +37,38 @@ from ftkit.groups.work import FailedWork, StreamWork
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.1
-"""How often a session looks after its collectives."""
+"""The seconds between two checks of a session's pending collectives."""
 
 _LAUNCH_S = 0.5
-"""How long an abort waits for a launch that is under way: torch may crash when it aborts meanwhile.
+"""The seconds that an abort waits for a launch in progress, because torch may crash if the two overlap.
 
-A launch takes microseconds, but may wait for peers that have died.
+A launch normally takes microseconds, but may block on peers that have died.
 """
 
 
 _HANGS_S = 60.0
-"""How long an abort may take, before this process ends: torch can do nothing more on this device."""
+"""The seconds after which a hanging abort terminates the process, since the device is then unusable."""
 
 _REFUSED = (
-    "NCCL refuses these replicas (invalid usage), as it does two on one GPU. Give each its own: ftkit launch "
-    "--devices-per-group N. To share one, average over gloo: Manager(pg=ftkit.ProcessGroupGloo())"
+    "NCCL refuses these replicas (invalid usage), which happens when two replicas share a GPU. Give each "
+    "replica its own GPU with ftkit launch --devices-per-group N. To share a GPU, average over gloo: "
+    "Manager(pg=ftkit.ProcessGroupGloo())"
 )
 
 
 class _Abort:
-    """Ends a communicator, on a thread of its own: it may take seconds, and at worst never ends."""
+    """The abort of a communicator, which runs on its own thread because it may take seconds or hang."""
 
     def __init__(self, backend: Any) -> None:
         self.backend = backend
         self._lock = threading.Lock()
         self.launching = threading.Lock()
-        """Held while a collective is launched."""
+        """The lock that is held while a collective is being launched."""
         self.begun = False
         self.over = threading.Event()
 
     def begin(self) -> None:
-        """Start it, once."""
+        """Start the abort, unless it has already been started."""
         with self._lock:
             if self.begun:
                 return
@@ -76,11 +77,11 @@ class _Abort:
         threading.Thread(target=self._end_process, name="ftkit-nccl-last-resort", daemon=True).start()
 
     def _end_process(self) -> None:
-        """End this process if the abort hangs; who started it can start it again, and the others go on."""
+        """Exit the process if the abort hangs, so that its launcher can restart it while peers continue."""
         if self.over.wait(_HANGS_S) or process_ends():
             return
         logger.critical(
-            "this process ends: NCCL has not aborted a communicator within %g s, so the GPU stays occupied. "
+            "this process exits: NCCL has not aborted a communicator within %g s, so the GPU stays occupied. "
             "Look for errors of the GPU (dmesg, nvidia-smi) and of the network (NCCL_DEBUG=INFO)",
             _HANGS_S,
         )
@@ -92,7 +93,7 @@ class _Abort:
         try:
             self.backend.abort()
         except RuntimeError as error:
-            logger.warning("NCCL reports an error while it aborts: %s", error)
+            logger.warning("NCCL reported an error while aborting a communicator: %s", error)
         finally:
             if launched:
                 self.launching.release()
@@ -115,7 +116,7 @@ class _NcclSession(Session):
         return work
 
     def prune(self) -> None:
-        with suppress(GroupError):  # noted in `error`
+        with suppress(GroupError):  # The failure is recorded in `error`.
             for work in tuple(self.pending):
                 if not cast("StreamWork", work).has_ended():
                     return
@@ -129,10 +130,10 @@ class _NcclSession(Session):
         return self._abort.over.wait(0.01)
 
     def at_rest(self) -> bool:
-        return False  # a kernel that is still on the device may write
+        return False  # A kernel that is still on the device may write.
 
     def is_quiet(self, timeout_s: float) -> bool:
-        """Wait until nothing of an aborted session is left on the device; say whether that was reached."""
+        """Wait until an aborted session has no work left on the device; return False on timeout."""
         if not self._abort.begun:
             return True
         return self._abort.over.wait(timeout_s) and all(w.is_completed() for w in tuple(self.pending))
@@ -146,7 +147,7 @@ class _NcclSession(Session):
         return []
 
     def _watch(self) -> None:
-        """Abort when a collective has failed, or the first of those that are left does not end in time."""
+        """Abort the communicator when a collective fails or the oldest pending collective times out."""
         first: Work | None = None
         since = 0.0
         while not (process_ends() or self._abort.over.wait(min(_LOOK_S, self._timeout_s / 20))):
@@ -163,7 +164,7 @@ class _NcclSession(Session):
 
 
 class ProcessGroupNCCL(ProcessGroup):
-    """A reconfigurable NCCL group on one CUDA device: `device`, or this process's current one."""
+    """A reconfigurable NCCL process group on `device`, or by default on the current CUDA device."""
 
     takes_host_tensors = False
 
@@ -186,9 +187,9 @@ class ProcessGroupNCCL(ProcessGroup):
         torch_nccl.limit_waits(self.timeout_s)
 
     def _build(self, attempt: Attempt) -> Session:
-        torch.cuda.set_device(self._device)  # this thread is new, and would take device 0
+        torch.cuda.set_device(self._device)  # A new thread would otherwise use device 0.
         if self._last is not None and not self._last.is_quiet(attempt.left_s()):
-            raise GroupError("a collective of a quorum before is still on the device: this process must end")
+            raise GroupError("a collective of an earlier quorum is still on the device; restart this process")
         if attempt.size == 1:
             store: Any = HashStore()
         else:
@@ -198,8 +199,8 @@ class ProcessGroupNCCL(ProcessGroup):
         abort = _Abort(backend)
         try:
             attempt.check()
-            # This forms the communicator, which no abort interrupts. If a member dies meanwhile, this thread
-            # stays behind until torch gives up, and the next quorum is formed beside it.
+            # This call forms the communicator and cannot be aborted. If a member dies meanwhile, this thread
+            # blocks until torch times out, and the next quorum forms in parallel.
             first = backend.allreduce([torch.zeros(1, device=self._device)], dist.AllreduceOptions())
             torch_nccl.formed(backend)
             attempt.cut_parts = abort.begin
@@ -215,25 +216,25 @@ class ProcessGroupNCCL(ProcessGroup):
         return session
 
     def _launch(self, start: Callable[[Any], Work], *, tracked: bool = True) -> Work:
-        """Launch without the lock that an abort needs: a launch may wait for peers."""
+        """Launch a collective without holding the lock that `abort` needs, since a launch may block."""
         with self._lock:
             session = self._usable()
         if isinstance(session, FailedWork):
             return session
-        assert isinstance(session, _NcclSession), "built here"
+        assert isinstance(session, _NcclSession), "this class builds only NCCL sessions"
         with session.launching:
             problem = session.problem()
             return session.launch(start, tracked=tracked) if problem is None else FailedWork(problem)
 
     def barrier(self) -> Work:
-        """End when all ranks have come here; `wait()` stops the CPU until then."""
+        """Start a barrier whose `wait()` blocks the CPU until all ranks have reached it."""
         work = super().barrier()
         if isinstance(work, StreamWork):
             work.in_stream_order = False
         return work
 
     def _share_store(self, attempt: Attempt) -> TCPStore:
-        """Make the store that torch wants for as long as the communicator lives: rank 0 hosts it."""
+        """Create the store, hosted by rank 0, that torch needs for the lifetime of the communicator."""
         link = attempt.link
         timeout = timedelta(seconds=attempt.left_s())
         if attempt.rank > 0:

@@ -1,7 +1,7 @@
-"""Sum a tensor over a process group in a quarter or an eighth of the bytes, with equal bits on all ranks.
+"""Sum a tensor across a process group in a quarter or an eighth of the bytes, with identical results.
 
-Rank r receives everyone's part r, adds the parts up in float32 in the order of ranks, and hands the sum to
-all: everybody decodes the same bytes. The codecs are pure; whether to quantise is the caller's business.
+Rank r receives part r from every rank, adds the parts in float32 in rank order, and sends the sum to all
+ranks, so every rank decodes the same bytes. The codecs have no state. The caller decides whether to quantize.
 """
 
 from __future__ import annotations
@@ -19,15 +19,18 @@ from ftkit.groups.halves import HalvedWork
 Quantize = bool | Literal["int8", "int4"]
 
 _SMALLEST = 1e-30
-"""A block whose values are all smaller than this is sent as zeros."""
+"""The magnitude below which a block is sent as zeros, if all its values are smaller."""
 
 _SLICE = 2**17
-"""Elements that are encoded at a time, so that they stay in the cache."""
+"""The number of elements that are encoded at a time, so that they stay in the CPU cache."""
 
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """Integers from `-most` to `most`; `block` values share a scale, their largest magnitude / `most`."""
+    """A quantization to integers from `-most` to `most`, with one scale for every `block` values.
+
+    The scale is the block's largest magnitude divided by `most`.
+    """
 
     name: str
     most: int
@@ -35,11 +38,11 @@ class Codec:
 
     @property
     def packed(self) -> bool:
-        """Whether a byte holds two values."""
+        """Return True if one byte holds two values."""
         return self.most < 8
 
     def num_bytes(self, count: int) -> int:
-        """Return how many bytes `count` values take, a multiple of `block`."""
+        """Return the encoded size in bytes of `count` values, where `count` is a multiple of `block`."""
         return count // self.block * 4 + (count // 2 if self.packed else count)
 
     def _parts(self, data: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -48,7 +51,7 @@ class Codec:
         return data[:cut].view(torch.float32), data[cut:]
 
     def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
-        """Write float32 values, a multiple of `block`, as bytes."""
+        """Encode float32 values into the bytes of `out`. Their number must be a multiple of `block`."""
         scales, codes = self._parts(out, values.numel())
         step = _SLICE // self.block
         width = self.block // 2 if self.packed else self.block
@@ -68,7 +71,7 @@ class Codec:
                 target.copy_(whole.view(torch.uint8))
 
     def decode(self, data: torch.Tensor, out: torch.Tensor) -> None:
-        """Read float32 values back; `out` says how many."""
+        """Decode bytes into the float32 tensor `out`, whose size gives the number of values."""
         scales, codes = self._parts(data, out.numel())
         step = _SLICE // self.block
         width = self.block // 2 if self.packed else self.block
@@ -89,22 +92,22 @@ INT4 = Codec("int4", 7, 64)
 
 
 def codec_of(quantize: Quantize) -> Codec | None:
-    """Return the codec that a `should_quantize` means; None for False.
+    """Return the codec for a value of `should_quantize`, or None for False.
 
     Raises:
-        ConfigError: there is no such codec.
+        ConfigError: the value names no codec.
     """
     found = {False: None, True: INT8, "int8": INT8, "int4": INT4}
     if quantize not in found:
-        raise ConfigError(f'should_quantize is False, True, "int8" or "int4", not {quantize!r}')
+        raise ConfigError(f'should_quantize must be False, True, "int8" or "int4", not {quantize!r}')
     return found[quantize]
 
 
 class QuantizedWork(HalvedWork):
-    """A quantised sum in flight.
+    """A pending quantized sum.
 
-    `sent`, if given, is told what this rank has really sent of its tensor, for an error feedback: over all
-    ranks, it adds up to the result.
+    If `sent` is given, it receives this rank's effective contribution after quantization, for error feedback.
+    The `sent` tensors of all ranks add up to the result.
     """
 
     def __init__(
@@ -115,7 +118,7 @@ class QuantizedWork(HalvedWork):
         self._rank, ranks = group.rank, group.size
         blocks = -(-tensor.numel() // codec.block)
         self._count = -(-blocks // ranks) * codec.block
-        """Values in the part of each rank."""
+        """The number of values in each rank's part."""
         size = codec.num_bytes(self._count)
         self._mine, self._theirs = (
             torch.empty(ranks, size, dtype=torch.uint8, device=tensor.device) for _ in range(2)
@@ -130,11 +133,11 @@ class QuantizedWork(HalvedWork):
         if sent is not None:
             sent.copy_(self._values)
         self.num_bytes = 2 * (ranks - 1) * size
-        """What this rank sends to others."""
+        """The number of bytes that this rank sends to other ranks."""
         self._inner = group.alltoall_single(self._theirs, self._mine, [1] * ranks, [1] * ranks)
 
     def _turn(self) -> Work:
-        """Add up everyone's part of this rank, in the order of ranks, and hand the sum to all."""
+        """Add up this rank's part from all ranks in rank order, and send the sum to all ranks."""
         total, part = self._parts[0], self._parts.new_empty(self._count)
         for rank, data in enumerate(self._theirs):
             if rank == 0:
@@ -143,7 +146,8 @@ class QuantizedWork(HalvedWork):
                 self._codec.decode(data, part)
                 total.add_(part)
         self._codec.encode(total, self._mine[0])
-        if self._sent is not None:  # what is lost here is as if this rank had not sent it
+        # Count the rounding error of the sum as something that this rank did not send.
+        if self._sent is not None:
             self._codec.decode(self._mine[0], part)
             mine = self._sent.view(-1)[self._rank * self._count :][: self._count]
             mine.sub_(total.sub_(part)[: len(mine)])

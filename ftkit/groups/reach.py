@@ -1,6 +1,6 @@
-"""Find out which machines do not answer at all, when a group could not be formed.
+"""Find the hosts that do not respond at all, after a group has failed to form.
 
-A refused connection is an answer: the machine is there, whatever became of the process. Nothing is sent.
+A refused connection counts as a response: the host is up, even if the process is gone. No data is sent.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from ftkit.groups.store import split_address
 from transport import net
 
 MOST = 128
-"""So many at once: if all members of a large job asked all others, that would be a storm."""
+"""The maximum number of hosts to probe, so that the members of a large job do not flood the network."""
 
 _SILENT = {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN}
 
 
 def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ...]:
-    """Return the names, sorted, whose address (host:port) does not answer within `timeout_s`.
+    """Return the sorted names whose address (host:port) does not respond within `timeout_s`.
 
-    An address whose host is unknown is not judged; of more than `MOST` only the first are tried.
+    An address whose host name cannot be resolved is not reported. Only the first `MOST` names are probed.
     """
     deadline = time.monotonic() + timeout_s
 

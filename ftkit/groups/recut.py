@@ -1,7 +1,9 @@
-"""Sum buckets over groups that divide the model in different ways, with equal bits on all ranks.
+"""Sum buckets across replica groups with different sharding layouts, with identical results on all ranks.
 
-For each bucket the ranks of one group add up what the others send them of their parts, each rank for its own
-part, and hand the sums back. So nobody ever holds more than its own part, and each element is summed once.
+For each bucket, one replica group does the addition. Each of its ranks receives the other groups' values for
+its own shard, adds them up, and sends the sums back. No rank ever holds more than its own shard, and each
+element is summed once. A box is a rectangular slice of a tensor, and a plane is the set of ranks that reduce
+together across the replica groups.
 """
 
 from __future__ import annotations
@@ -18,17 +20,17 @@ from ftkit.groups.halves import HalvedWork
 from transport.state.boxes import Box, intersect
 
 Part = tuple[int, torch.Tensor]
-"""The number of a tensor of the model, and what lies of it on this rank."""
+"""The index of a model tensor, and this rank's shard of that tensor."""
 
 Piece = tuple[int, Box]
-"""A box of a tensor that is the so manieth of a bucket."""
+"""The position of a tensor within a bucket, and a box of that tensor."""
 
 
 class Shares:
-    """Which box of each tensor of the model each rank of a plane holds."""
+    """The table of which box of each model tensor each rank of a plane holds."""
 
     def __init__(self, plane: Plane, boxes: Sequence[Sequence[Box]]) -> None:
-        """`boxes` are those of each rank, in the order of the ranks and of the tensors.
+        """Build the table from `boxes`, which is indexed by rank and then by tensor.
 
         Raises:
             GroupError: the ranks of a group do not hold the whole model.
@@ -36,7 +38,7 @@ class Shares:
         self.plane = plane
         self._boxes = boxes
         self._speaks: list[list[bool]] = []
-        """Whether a rank is the first of its group that holds this box: copies are sent once."""
+        """Whether a rank is the first in its group to hold each box; a replicated box is sent once."""
         self._common: dict[tuple[int, int, tuple[int, ...]], list[Piece]] = {}
         sizes = set()
         for group in plane.groups:
@@ -50,18 +52,18 @@ class Shares:
                 seen.update(held)
             sizes.add(tuple(size))
         if len(sizes) > 1:
-            raise GroupError("the groups do not hold the same model, each with all of its ranks")
+            raise GroupError("the groups do not hold the same model: their shards add up to different sizes")
 
     def speaks(self, number: int) -> bool:
-        """Say whether this rank speaks for its group where it holds the same as others there."""
+        """Return True if this rank is the one in its group that sends its box of the given tensor."""
         return self._speaks[self.plane.rank][number]
 
     def box(self, number: int) -> Box:
-        """Return which part of a tensor this rank holds."""
+        """Return the box of a tensor that this rank holds."""
         return self._boxes[self.plane.rank][number]
 
     def common(self, source: int, target: int, numbers: tuple[int, ...]) -> list[Piece]:
-        """Return what one rank has to tell another of some tensors."""
+        """Return the pieces of the given tensors that rank `source` must send to rank `target`."""
         key = source, target, numbers
         if key not in self._common:
             found = [
@@ -74,22 +76,22 @@ class Shares:
 
 
 class RecutWork(HalvedWork):
-    """The sum of a bucket in flight, over groups that divide it in different ways."""
+    """A pending sum of a bucket across replica groups with different sharding layouts."""
 
     def __init__(
         self, group: ProcessGroup, tensor: torch.Tensor, shares: Shares, parts: Sequence[Part]
     ) -> None:
-        """`parts` are views of the tensor."""
+        """Start the sum. `parts` are views of `tensor`."""
         super().__init__(group, tensor)
         self._shares = shares
         self._numbers = tuple(number for number, _ in parts)
         self._views = [view for _, view in parts]
         groups = shares.plane.groups
-        self._adders = groups[self._numbers[0] % len(groups)]  # in turn, so that all have as much to do
+        self._adders = groups[self._numbers[0] % len(groups)]  # The groups take turns, to balance the work.
         self._inner = self._exchange(forth=True)
 
     def _exchange(self, *, forth: bool) -> Work:
-        """Send the adders what they add up, or send their sums back."""
+        """Send the values to the adding ranks if `forth` is true, and otherwise send the sums back."""
         plane, numbers = self._shares.plane, self._numbers
         adds = plane.rank in self._adders
         going: list[list[Piece]] = [[] for _ in range(plane.size)]
@@ -108,12 +110,12 @@ class RecutWork(HalvedWork):
         return self._group.alltoall_single(self._data, torch.cat([self._tensor.new_empty(0), *sent]), *sizes)
 
     def _mine(self, piece: Piece) -> torch.Tensor:
-        """Return where a piece lies in this rank's bucket."""
+        """Return the view of this rank's bucket that holds a piece."""
         at, box = piece
         return self._views[at][box.within(self._shares.box(self._numbers[at]))]
 
     def _came(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Return each piece of the bucket of which something has come, and that."""
+        """Yield the local view and the received values of each piece that has arrived."""
         start = 0
         for piece in self._coming:
             _, box = piece

@@ -1,8 +1,8 @@
-"""Meet the peers of a quorum at a store, within a deadline, and give up at once when told to.
+"""Run the rendezvous of a quorum's members at a store, within a deadline and with immediate abort.
 
-Decides when a rendezvous has failed and whom its error names. torch's calls may block for long inside, so
-each try runs on a thread of its own, which ends as soon as its sockets are cut. What is built once all
-have come is the caller's affair.
+This module decides when a rendezvous has failed and which ranks the error names. torch's calls may block for
+a long time, so each attempt runs on its own thread, which exits as soon as its sockets are shut down. The
+caller decides what is built once all members have joined.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _FREE_LATER_S = 0.2
 _lingering = threading.Lock()
 
 _GIVE_UP_GRACE_S = 0.05
-"""How long a rendezvous that is given up may take to end before it is left to end by itself."""
+"""The seconds to wait for an aborted rendezvous to exit before leaving it to exit in the background."""
 
 
 class Attempt:
-    """One try to meet the peers and build a session, on a thread of its own so that it can be given up."""
+    """One attempt to connect to the peers and build a session, on its own thread so it can be aborted."""
 
     def __init__(
         self,
@@ -52,9 +52,9 @@ class Attempt:
         self.error: Exception | None = None
         self.cut_parts: Callable[[], None] = _nothing
         self.part_fds: Callable[[], list[int]] = list
-        """`_build` says here how to cut, and how to find, what it has made so far."""
+        """The callbacks, set by `_build`, that shut down and list the sockets that it has created so far."""
         self.settled = threading.Event()
-        """Set when there is a session or an error, or the try is given up: `take` says which."""
+        """The event that is set once the attempt has succeeded, failed or been aborted; see `take`."""
         self._done = threading.Event()
         self._lock = threading.Lock()
         self._session: Session | None = None
@@ -63,24 +63,24 @@ class Attempt:
         sockets.hidden.add(self)
 
     def give_up(self, why: str) -> None:
-        """Make the try fail; return when it has ended, or soon anyway (no tensor is involved yet)."""
+        """Abort the attempt and wait briefly for it to end. No tensor is involved yet, so it may linger."""
         if self.given_up is None:
             self.given_up = why
         if not self._cut_for(_GIVE_UP_GRACE_S, 0.001):
-            # gloo connects again when it is cut while it connects; so go on cutting.
+            # gloo reconnects if it is interrupted while connecting, so keep shutting its sockets down.
             threading.Thread(target=self._cut_for, args=(math.inf, 0.02), daemon=True).start()
         self.settled.set()
 
     def check(self) -> None:
-        """Raise GroupError if the try has been given up; for who builds its session."""
+        """Raise GroupError if the attempt has been aborted. The code that builds the session calls this."""
         if self.given_up is not None:
             raise GroupError(self.given_up)
 
     def take(self) -> Session | None:
-        """Return what was built, once; what is built later is thrown away by its builder."""
+        """Return the session, at most once. The attempt's thread discards a session that it builds later."""
         with self._lock:
             session, self._session, self._is_taken = self._session, None, True
-            # Its traceback refers to this attempt and to all that was built: a cycle would keep it alive.
+            # The traceback refers to this attempt and all that it built, so a cycle would keep them alive.
             self.error = None
         return session
 
@@ -95,31 +95,31 @@ class Attempt:
                 return False
 
     def hidden_fds(self) -> list[int]:
-        """Return the descriptors that a forked child must let go of."""
+        """Return the file descriptors that a forked child must release."""
         return self.part_fds()
 
     def forget_in_child(self) -> None:
-        """Never be freed in a forked child."""
+        """Prevent this attempt from ever being freed in a forked child."""
         leak((self, self.cut_parts, self.part_fds))
 
     def left_s(self) -> float:
-        """Return the time left, in seconds, never quite zero."""
+        """Return the seconds until the deadline, and at least one millisecond."""
         return max(0.001, self.deadline - time.monotonic())
 
     def meet(self) -> None:
-        """Connect to the store and wait there until all peers have come."""
+        """Connect to the store and wait until all peers have joined."""
         link = self.link
         link.join(self.prefix, self.rank, self.size, self.deadline)
-        # What is kept back is for asking the store who is missing.
+        # Reserve some time to ask the store which ranks are missing.
         if not link.wait_all(self.deadline - min(0.25, 0.1 * self.timeout_s)):
             missing = link.missing(self.deadline)
             if not missing:
                 raise GroupError(self.phase)
             raise GroupError(
-                f"rendezvous {self.prefix!r} at {link.address}: of {self.size} ranks these did not come"
+                f"rendezvous {self.prefix!r} at {link.address}: of {self.size} ranks, these did not join"
                 f" within {self.timeout_s:g} s: {', '.join(map(str, missing))}"
             )
-        self.phase = f"all {self.size} ranks came to {link.address}, but one broke off while connecting"
+        self.phase = f"all {self.size} ranks joined at {link.address}, but one failed while connecting"
 
     def _run(self) -> None:
         try:
@@ -136,13 +136,13 @@ class Attempt:
                 if not self._is_taken:
                     self.error = error
         finally:
-            self.link.close()  # without a `finish`: the others learn that we broke off
+            self.link.close()  # Without a `finish`, this notifies the peers that this rank has failed.
             self._done.set()
             self.settled.set()
         try:
-            # The destructors of a torch group take some 10 ms, and hold the GIL: not just now, when the
-            # training thread has work to do. But one at a time lingers: quorums in quick succession must not
-            # pile up.
+            # The destructors of a torch group take about 10 ms and hold the GIL, so delay them while the
+            # training thread is busy. Only one thread at a time delays, so that sessions do not pile up when
+            # quorums change quickly.
             if self._leftovers and _lingering.acquire(blocking=False):
                 try:
                     time.sleep(_FREE_LATER_S)
@@ -154,7 +154,7 @@ class Attempt:
                 session.free()
                 del session
         finally:
-            # These closures refer to this attempt and to the device: a cycle would keep both alive.
+            # These closures refer to this attempt and to the device, so a cycle would keep both alive.
             self.cut_parts, self.part_fds = _nothing, list
 
 

@@ -1,7 +1,7 @@
-"""One underlying torch group, good for one quorum: what `configure` makes and `abort` ends.
+"""Define a session: one underlying torch process group, which is valid for one quorum.
 
-Keeps account of the collectives in flight, so that `drain` can say when the last one has ended. How its
-connections are cut is the subclass's affair. Knows nothing of how the peers met.
+A session tracks its pending collectives, so that `drain` knows when the last one has ended. Subclasses
+implement how its connections are shut down. This module knows nothing about the rendezvous.
 """
 
 from __future__ import annotations
@@ -23,50 +23,51 @@ from ftkit.groups.work import FailedWork, GroupWork, PeerWork
 
 
 class Session(ABC):
-    """One underlying torch group: what `configure` makes and `abort` ends."""
+    """One underlying torch process group, which `configure` creates and `abort` ends."""
 
     def __init__(self, backend: Any, rank: int, size: int) -> None:
         self.backend = backend
         self.rank = rank
         self.size = size
-        # Reasons are kept as text: a stored exception would keep alive what its traceback saw, tensors too.
+        # Errors are stored as text, because an exception's traceback would keep tensors and other objects
+        # alive.
         self.error: str | None = None
         self.aborted: str | None = None
         self.released = False
         self._draining = threading.Lock()
         self.writing = threading.Lock()
-        """Held by who computes with what a collective has brought; an abort waits for that, too."""
+        """The lock held while computing with a collective's results; an abort waits for it too."""
         self.pending: deque[Work] = deque()
         self.left_behind: list[Work] = []
-        """What had not ended when the session was released, though it writes nothing any more."""
+        """The operations that were still pending when the session was released; they no longer write."""
         self._on_release: dict[Work, Callable[[], None]] = {}
         sockets.hidden.add(self)
 
     @abstractmethod
     def sever(self) -> bool:
-        """Make all pending and later operations fail; may be called again and again.
+        """Make all pending and future operations fail. This method may be called repeatedly.
 
-        Say whether nothing can write into a tensor any more, once the pending collectives have ended.
+        Return True if nothing can write to a tensor once the pending collectives have ended.
         """
 
     @abstractmethod
     def at_rest(self) -> bool:
-        """Say whether the operations that have not ended only wait, and write nothing."""
+        """Return True if the pending operations are only waiting and write nothing."""
 
     def hush(self) -> None:
-        """Let what cannot be ended at least cost nothing; called once, when nothing can write any more."""
+        """Stop stuck operations from using CPU time. This is called once, when nothing can write any more."""
         return
 
     @abstractmethod
     def hidden_fds(self) -> list[int]:
-        """Return the descriptors that a forked child must let go of."""
+        """Return the file descriptors that a forked child must release."""
 
     def forget_in_child(self) -> None:
-        """Never be freed in a forked child, whoever held this session, even garbage not yet collected."""
+        """Prevent this session from being freed in a forked child, even if only garbage refers to it."""
         leak(self)
 
     def failed(self, message: str) -> GroupError:
-        """Note a failed operation, and return the error that its caller should see."""
+        """Record a failed operation, and return the error that its caller should see."""
         if self.aborted is not None:
             return Aborted(self.aborted)
         message = f"a collective of rank {self.rank} of {self.size} failed: {message}"
@@ -75,13 +76,13 @@ class Session(ABC):
         return GroupError(message)
 
     def problem(self) -> GroupError | None:
-        """Return why the session is of no use any more, None while all is well."""
+        """Return the error that has made the session unusable, or None if the session is healthy."""
         if self.aborted is not None:
             return Aborted(self.aborted)
         return None if self.error is None else GroupError(self.error)
 
     def launch(self, start: Callable[[Any], Work], *, tracked: bool) -> Work:
-        """Start an operation; one that cannot even start is returned as a failed one."""
+        """Start an operation and return its Work, which is a FailedWork if the operation cannot start."""
         try:
             inner = start(self.backend)
         except RuntimeError as error:
@@ -89,13 +90,14 @@ class Session(ABC):
         return self.wrap(inner, tracked=tracked)
 
     def prune(self) -> None:
-        """Forget the collectives that have ended, and note if one has failed."""
+        """Remove completed collectives from the pending list, and record any failure."""
         while self.pending:
             try:
                 work = self.pending[0]
                 if not work.is_completed():
                     return
-                # This very one: another thread may have taken it, and the next may be in flight.
+                # Remove by identity: another thread may have removed this one, and the next may still be
+                # running.
                 self.pending.remove(work)
             except (IndexError, ValueError):
                 continue
@@ -105,38 +107,39 @@ class Session(ABC):
                 self.failed(str(error))
 
     def ended(self, work: Work) -> None:
-        """Count a collective as ended, whose future says so before the work itself does."""
+        """Mark a collective as ended; its future completes before its Work does."""
         self._on_release.pop(work, None)
-        with suppress(ValueError):  # another thread was faster
+        with suppress(ValueError):  # Another thread has already removed it.
             self.pending.remove(work)
 
     def free(self) -> None:
-        """Let go of torch's objects; takes until the timeout if an operation was left behind.
+        """Release torch's objects, which blocks until the timeout if an operation was abandoned.
 
-        Works that somebody keeps refer to this session: without this, who drops the last would have to wait.
+        Work objects refer to this session. Without this method, the thread that drops the last Work would
+        block.
         """
         self.backend = None
 
     def wrap(self, inner: Work, *, tracked: bool) -> Work:
-        """Keep account of what has just been launched, and return what the caller is to hold."""
+        """Track an operation that has just been launched, and return the Work to give to the caller."""
         if not tracked:
             return PeerWork(inner, self)
         self.pending.append(inner)
         return GroupWork(inner, self)
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Call back when the session is released, be it already, unless the work has `ended` before."""
+        """Call `callback` when the session is released, or now if it already is, unless `work` has ended."""
         self._on_release[work] = callback
         if self.released:
             self._release()
 
     def drain(self, timeout_s: float) -> bool:
-        """Sever, and wait until nothing can write into a tensor any more; say whether that was reached.
+        """Sever the connections and wait until nothing can write to a tensor; return False on timeout.
 
-        Usually all operations have failed by then. One that its backend forgot to tell is left behind once
-        it can do no harm; it ends at its own timeout, and nobody waits for it.
+        Usually all operations have failed by then. An operation that the backend did not notify is abandoned
+        once it can do no harm. It ends at its own timeout, and nothing waits for it.
         """
-        with self._draining:  # two threads may abort at once
+        with self._draining:  # Two threads may abort at once.
             return self.released or self._drain(timeout_s)
 
     def _drain(self, timeout_s: float) -> bool:
@@ -156,7 +159,7 @@ class Session(ABC):
                     break
             time.sleep(pause)
             pause = min(pause * 1.3, 0.005)
-        with self.writing:  # whoever takes it later sees that the session is aborted
+        with self.writing:  # Any thread that takes the lock later sees that the session is aborted.
             pass
         self._release()
         return True

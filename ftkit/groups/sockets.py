@@ -1,9 +1,10 @@
-"""Find the sockets that one gloo device or one store serves, cut them, and hide them from forked children.
+"""Find the sockets of one gloo device or store, shut them down, and keep them from forked children.
 
-gloo and torch's store drive their sockets with an epoll instance each, and Linux lists what an epoll
-instance watches, with inode numbers, in `/proc/self/fdinfo`. That names exactly the sockets of one group,
-whatever other threads open and close meanwhile. A descriptor number is never trusted alone: it is
-duplicated first, and the duplicate's inode decides. Knows nothing of ranks, quorums or torch.
+gloo and torch's store each drive their sockets with an epoll instance, and Linux lists the files that an
+epoll instance watches, with their inode numbers, in `/proc/self/fdinfo`. That list identifies exactly the
+sockets of one group, whatever other threads open and close meanwhile. A descriptor number alone is never
+trusted: the descriptor is duplicated first, and the duplicate's inode is checked. This module knows nothing
+about ranks, quorums or torch.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _EPOLL_CTL_MOD = 3
 
 
 class Descriptor(NamedTuple):
-    """An open file: the number is where to find it, the inode says that it is still the same one."""
+    """An open file: its descriptor number, and the inode that proves that the number was not reused."""
 
     fd: int
     inode: int
@@ -41,7 +42,7 @@ class Descriptor(NamedTuple):
 
 @lru_cache(maxsize=1)
 def supported() -> bool:
-    """Say whether this system lists the targets of an epoll instance (Linux does, gVisor does not)."""
+    """Return True if this system lists the targets of an epoll instance (Linux does, gVisor does not)."""
     if not os.path.isdir(_FD) or not hasattr(select, "epoll"):
         return False
     one, other = socket.socketpair()
@@ -67,17 +68,17 @@ def open_sockets() -> list[Descriptor]:
 
 
 def pollers() -> list[int]:
-    """Return the numbers of all epoll instances that this process has open."""
+    """Return the descriptor numbers of all epoll instances that this process has open."""
     return [int(name) for name in os.listdir(_FD) if _link(name) == "anon_inode:[eventpoll]"]
 
 
 def targets(poller: int) -> list[Descriptor]:
-    """Return what an epoll instance watches; empty when there is no such instance (any more)."""
+    """Return the files that an epoll instance watches, or an empty list if the instance does not exist."""
     return [descriptor for descriptor, _ in _watched(poller)]
 
 
 def _watched(poller: int) -> list[tuple[Descriptor, int]]:
-    """Return what an epoll instance watches, and the number that its owner has put with each."""
+    """Return the files that an epoll instance watches, each with the user data that its owner registered."""
     found = []
     for line in _read(f"/proc/self/fdinfo/{poller}").splitlines():
         if not line.startswith("tfd:"):
@@ -108,7 +109,7 @@ def borrow(descriptor: Descriptor) -> socket.socket | None:
 
 
 def is_listening(descriptor: Descriptor) -> bool:
-    """Say whether this is a socket that accepts connections."""
+    """Return True if the descriptor is a listening socket."""
     sock = borrow(descriptor)
     if sock is None:
         return False
@@ -117,15 +118,15 @@ def is_listening(descriptor: Descriptor) -> bool:
 
 
 def cut(descriptor: Descriptor) -> int | None:
-    """Shut a connection down in both directions; return how many bytes have come that nobody has read.
+    """Shut down a connection in both directions, and return the number of received but unread bytes.
 
-    None when there is no such connection (any more).
+    Return None if the connection does not exist.
     """
     sock = borrow(descriptor)
     if sock is None:
         return None
     with sock:
-        with suppress(OSError):  # not connected yet, or no longer
+        with suppress(OSError):  # The socket is not connected.
             sock.shutdown(socket.SHUT_RDWR)
         size = array.array("i", [0])
         fcntl.ioctl(sock, termios.FIONREAD, size)
@@ -133,7 +134,7 @@ def cut(descriptor: Descriptor) -> int | None:
 
 
 def is_open(descriptor: Descriptor) -> bool:
-    """Say whether this is open here: a child shares what its parent watches, but not the numbers."""
+    """Return True if the file is open in this process; a child shares epoll lists but not descriptors."""
     try:
         return os.fstat(descriptor.fd).st_ino == descriptor.inode
     except OSError:
@@ -141,9 +142,10 @@ def is_open(descriptor: Descriptor) -> bool:
 
 
 def close_on_exec(descriptors: Iterable[Descriptor]) -> None:
-    """Keep these descriptors out of the programs that this process starts.
+    """Prevent programs that this process starts from inheriting these descriptors.
 
-    Such a program would hold the connections open after our death, and the peers would not see it.
+    Such a program would keep the connections open after this process dies, so peers would not notice the
+    death.
     """
     for descriptor in descriptors:
         if is_open(descriptor):
@@ -152,17 +154,17 @@ def close_on_exec(descriptors: Iterable[Descriptor]) -> None:
 
 
 def threads() -> set[int]:
-    """Return the ids of this process's threads, those that Python does not know as well."""
+    """Return the IDs of this process's threads, including threads that Python does not know about."""
     return {int(name) for name in os.listdir(_TASK)}
 
 
 def thread_name(thread: int) -> str:
-    """Return a thread's name; empty when it has ended."""
+    """Return a thread's name, or an empty string if the thread has exited."""
     return _read(f"{_TASK}/{thread}/comm").strip()
 
 
 def ran_s(thread: int) -> float:
-    """Return the seconds of CPU that a thread has used; 0 when it has ended."""
+    """Return the CPU seconds that a thread has used, or 0 if the thread has exited."""
     precise = _read(f"{_TASK}/{thread}/schedstat").split()
     if precise:
         return int(precise[0]) / 1e9
@@ -171,9 +173,9 @@ def ran_s(thread: int) -> float:
 
 
 def hush(poller: int, descriptor: Descriptor) -> None:
-    """Let an epoll instance tell of this descriptor once more, and then never again unless told to.
+    """Make an epoll instance report this descriptor only once more, until it is rearmed.
 
-    What the instance keeps with the descriptor (its owner's pointer) stays as it is.
+    The user data that is registered with the descriptor (its owner's pointer) stays unchanged.
     """
     for watched, data in _watched(poller):
         if watched == descriptor:
@@ -182,13 +184,14 @@ def hush(poller: int, descriptor: Descriptor) -> None:
 
 
 class _EpollEvent(ctypes.Structure):
-    if platform.machine() in ("x86_64", "AMD64"):  # only there without a gap, for the sake of 32 bit programs
+    # The struct is packed only on x86-64, for compatibility with 32-bit programs.
+    if platform.machine() in ("x86_64", "AMD64"):
         _pack_ = 1
     _fields_ = (("events", ctypes.c_uint32), ("data", ctypes.c_uint64))
 
 
 def threads_sleep(name: str) -> bool:
-    """Say whether this process has threads of this name, and all of them sleep."""
+    """Return True if this process has threads with this name and all of them are sleeping."""
     states = []
     for thread in threads():
         head, _, tail = _read(f"{_TASK}/{thread}/stat").rpartition(")")
@@ -198,9 +201,9 @@ def threads_sleep(name: str) -> bool:
 
 
 def leak(thing: object) -> None:
-    """Never free this object, not even when the interpreter ends.
+    """Prevent an object from ever being freed, even at interpreter shutdown.
 
-    In a forked child the destructors of torch's objects would wait for threads that do not exist there.
+    In a forked child, the destructors of torch's objects would wait for threads that do not exist there.
     """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
 
@@ -209,32 +212,33 @@ def _read(path: str) -> str:
     try:
         with open(path, encoding="ascii", errors="replace") as file:
             return file.read()
-    except OSError:  # ended meanwhile
+    except OSError:  # The thread or file is gone.
         return ""
 
 
 def _link(name: str) -> str:
     try:
         return os.readlink(f"{_FD}/{name}")
-    except OSError:  # closed meanwhile
+    except OSError:  # The descriptor has been closed.
         return ""
 
 
 class Hideable(Protocol):
-    """What owns connections that forked children must let go of."""
+    """An owner of connections that forked children must release."""
 
     def hidden_fds(self) -> list[int]:
-        """Return the descriptors; called in the child, where any lock may be held for ever."""
+        """Return the descriptors to release. This runs in the child, where any lock may be held forever."""
 
     def forget_in_child(self) -> None:
-        """Forget, in the child, all that they belong to."""
+        """Drop, in the child, all state that belongs to these descriptors."""
 
 
 class Hidden:
-    """The owners of connections that forked children must let go of.
+    """The registry of the owners of connections that forked children must release.
 
-    DataLoader workers are such children: one that outlives us would keep our connections open. Closing does
-    not suffice, as torch's objects in the child still hold the numbers; each becomes `/dev/null`.
+    A child that outlives this process, such as a DataLoader worker, would keep its connections open. Closing
+    the descriptors is not enough, because torch's objects in the child still hold their numbers, so each one
+    is redirected to `/dev/null`.
     """
 
     def __init__(self) -> None:
@@ -243,14 +247,15 @@ class Hidden:
             os.register_at_fork(after_in_child=self._in_child)
 
     def add(self, owner: Hideable) -> None:
-        """From now on, and while the owner lives, children let go of its descriptors when they are born."""
+        """Register an owner, so that forked children release its descriptors for as long as it lives."""
         key = id(owner)
         self._owners[key] = weakref.ref(owner, lambda _: self._owners.pop(key, None) and None)
 
     def _in_child(self) -> None:
-        # Only the thread that forked is left, and any lock may be held by one that is not: take none.
+        # Take no locks: only the forking thread exists in the child, and another thread may have held any
+        # lock.
         references, self._owners = list(self._owners.values()), {}
-        # All are held until each has forgotten: one must not free another here.
+        # Keep all owners alive until each one is reset, so that no owner frees another here.
         owners = [owner for owner in (reference() for reference in references) if owner is not None]
         null = -1
         for owner in owners:
@@ -260,12 +265,12 @@ class Hidden:
                         null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
                     os.dup2(null, fd, inheritable=False)
                 owner.forget_in_child()
-                self.add(owner)  # it may be used in the child, and the child may fork
-            except Exception:  # a child without its parent's groups must still be able to run
-                logger.exception("a forked child could not let go of its parent's connections")
+                self.add(owner)  # The child may use the owner and fork again.
+            except Exception:  # The child must be able to run even without its parent's groups.
+                logger.exception("a forked child could not release its parent's connections")
         if null >= 0:
             os.close(null)
 
 
 hidden = Hidden()
-"""The one registry of this process."""
+"""The registry of this process."""

@@ -1,14 +1,14 @@
-"""Host the store at which the members of a quorum meet.
+"""Host the store at which the members of a quorum rendezvous.
 
-Each rendezvous has a room, named by its prefix. The store tells all members when the last one has come,
-keeps what they publish, tells those that are left when one breaks off, and forgets the room when the last
-has gone. It is not torch's TCPStore, because that one looks up the name of every caller in the DNS: with a
-slow or absent DNS server each connection costs seconds. Knows nothing of torch, gloo or etcd.
+Each rendezvous has a room, named by its prefix. The store notifies all members when the last one has joined,
+keeps the values that they publish, notifies the remaining members when one disconnects, and deletes the room
+when the last one has left. torch's TCPStore is not used because it does a DNS lookup for every client, so
+each connection takes seconds when DNS is slow or absent. This module knows nothing about torch, gloo or etcd.
 
-Only who knows the store's token may join (`transport.net`); it is part of the address, which members read in
-etcd. A member says hello with its place, `prefix rank size`. All messages are msgpack lists, whose first item
-says what they are. From a member: `set key value`, `get key`, `missing`, `done`. To it: `all`, `value key
-value`, `missing ranks`, `lost rank`, `refused why`.
+Only clients that know the store's token may join (see `transport.net`). The token is part of the address,
+which members read from etcd. A member's hello message is `prefix rank size`. All messages are msgpack lists
+whose first item is the message type. A member sends `set key value`, `get key`, `missing` and `done`. The
+store sends `all`, `value key value`, `missing ranks`, `lost rank` and `refused why`.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ _TOKEN_BYTES = 16
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port`, with or without a token; raise ConfigError when it is neither."""
+    """Split `host:port` or `[v6]:port`, with or without a token; raise ConfigError for any other form."""
     address = without_token(address)
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or not port.isdigit() or not 0 < int(port) < 65536:
-        raise ConfigError(f"{address!r} is no store address; it should read host:port")
+        raise ConfigError(f"{address!r} is not a valid store address; use the form host:port")
     return host, int(port)
 
 
 def without_token(address: str) -> str:
-    """Return an address without the store's token: for messages, which others may read."""
+    """Return an address without the store's token, so that it is safe to use in messages."""
     return address.partition("#")[0]
 
 
 def join_address(host: str, port: int) -> str:
-    """Write `host:port`, with brackets around an IPv6 address."""
+    """Format a host and a port as `host:port`, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -71,10 +71,11 @@ class _Room:
 
 
 class RendezvousStore:
-    """Host a store in this process for as long as it lives, listening on `bind` only.
+    """A rendezvous store that is hosted in this process and listens only on `bind`.
 
-    `advertise` is the host that the others use; by default `bind` itself, or this machine's name when
-    `bind` is a wildcard. `address` is what they are told, `host:port#token`: a secret of the job's members.
+    `advertise` is the host name that peers connect to. It defaults to `bind`, or to this host's name if
+    `bind` is a wildcard. `address` is the `host:port#token` to give to peers, and must be kept secret among
+    the job's members.
     """
 
     def __init__(self, bind: str = "127.0.0.1", advertise: str | None = None) -> None:
@@ -90,7 +91,7 @@ class RendezvousStore:
         self._server.start("ftkit-rendezvous-store")
 
     def close(self) -> None:
-        """Stop serving; members that are in the middle of a rendezvous here get an error."""
+        """Stop serving. Members that are in the middle of a rendezvous at this store get an error."""
         self._server.close()
 
     def num_keys(self) -> int:
@@ -114,7 +115,7 @@ class RendezvousStore:
         if room.size != size:
             member.say("refused", f"rank {rank} expects {size} ranks, but another expects {room.size}")
         elif rank in room.members:
-            member.say("refused", f"there is a rank {rank} here already")
+            member.say("refused", f"rank {rank} has already joined")
         else:
             room.members[rank] = self._members[peer] = member
             if room.lost is not None:
@@ -126,7 +127,7 @@ class RendezvousStore:
 
     def _hear(self, peer: Peer, body: bytes) -> None:
         member = self._members.get(peer)
-        if member is None:  # it was refused, as it will read in a moment
+        if member is None:  # The peer was refused and will shortly read the refusal.
             return
         kind, *rest = msgspec.msgpack.decode(body, type=list)
         room = member.room
@@ -148,14 +149,14 @@ class RendezvousStore:
         elif kind == "done":
             member.is_done = True
         else:
-            raise ValueError(f"an unknown message {kind!r}")
+            raise ValueError(f"the store received the unknown message {kind!r}")
 
     def _part(self, peer: Peer, why: str) -> None:
         member = self._members.pop(peer, None)
         if member is None:
             return
         room = member.room
-        if not room.is_complete:  # it may come again
+        if not room.is_complete:  # The rank may join again.
             del room.members[member.rank]
         elif not member.is_done and room.lost is None:
             room.lost = member.rank

@@ -1,8 +1,8 @@
-"""Threads that call torch, which the process waits for before it ends.
+"""Provide threads that call torch, and that the process waits for before it exits.
 
-Before Python 3.14 a daemon thread that comes back from torch while the interpreter is torn down is ended by
-unwinding its stack. torch's code forbids that, and the process dies of SIGABRT however well its script went.
-Knows nothing of process groups.
+Before Python 3.14, a daemon thread that returns from torch during interpreter shutdown is terminated by
+unwinding its stack. torch's code forbids that, so the process dies of SIGABRT even if the training script
+succeeded. This module knows nothing about process groups.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ import time
 from collections.abc import Callable
 
 _LAST_WAIT_S = 10.0
-"""How long the end of the process may wait for them; they take milliseconds, on a busy machine a second."""
+"""The seconds to wait for these threads at exit. They need milliseconds, or a second on a busy host."""
 
 _ends = False
 
 
 class TorchThread(threading.Thread):
-    """A daemon thread whose work may take a while in torch.
+    """A daemon thread that may spend some time inside torch.
 
-    Work that waits for long outside of torch should ask now and then whether the `process_ends`.
+    Work that waits for a long time outside torch should check `process_ends` regularly.
     """
 
     def __init__(self, work: Callable[[], None], name: str) -> None:
@@ -29,7 +29,7 @@ class TorchThread(threading.Thread):
 
 
 def process_ends() -> bool:
-    """Say whether the script is over: what is of no use any more may then be left as it is."""
+    """Return True if the process is exiting, in which case unused resources need not be freed."""
     return _ends
 
 

@@ -1,18 +1,18 @@
-"""What torch does not document of its NCCL groups, but ftkit leans on: it is used here and nowhere else (H7).
+"""Isolate the undocumented behavior of torch's NCCL groups that ftkit relies on (H7).
 
-torch has two classes for NCCL. `ProcessGroupNCCL2` stands behind the name "nccl" from 2.15 on, and is taken
-there; in 2.16 the older one is gone. Of both this is true:
+torch has two classes for NCCL. From 2.15 on, the name "nccl" refers to `ProcessGroupNCCL2`, which ftkit then
+uses; 2.16 removes the older class. The following holds for both classes:
 
-* `work.wait(timeout)` stops the CPU, counts from the launch, and ends the communicator when the time is over.
-  So nothing here hands a collective a timeout.
-* `work.is_completed()` asks the device. It says yes for a collective that was aborted, too.
-* A watchdog thread ends the process when a collective fails or takes too long, unless it is told otherwise.
-* A communicator that is being formed cannot be aborted: the older class waits for it, the newer does nothing.
+* `work.wait(timeout)` blocks the CPU, counts from the launch, and destroys the communicator on timeout. This
+  package therefore never passes a timeout to a collective.
+* `work.is_completed()` queries the device. It also returns True for a collective that was aborted.
+* By default, a watchdog thread terminates the process when a collective fails or times out.
+* A communicator that is being formed cannot be aborted: the older class waits, and the newer does nothing.
 
-That is why the newer one's `reconfigure` is not used: it forms a new communicator as well, and one that waits
-for a dead member would hold up the next quorum. A new group for each quorum can be left behind.
+For that reason the newer class's `reconfigure` is not used. It also forms a new communicator, which would
+block the next quorum while it waits for a dead member. A separate group for each quorum can be abandoned.
 
-`tests/groups/test_torch_nccl.py` names what a release of torch has changed.
+`tests/groups/test_torch_nccl.py` reports which of these assumptions a torch release has changed.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ import torch.distributed as dist
 from torch.distributed import Work
 
 NO_WATCHDOG = "TORCH_NCCL_BLOCKING_WAIT"
-"""torch starts no watchdog for a group that is made while this is 1; its `wait()` stops the CPU then."""
+"""The variable that, when 1, creates groups without a watchdog and with a `wait()` that blocks the CPU."""
 
 ON_ERROR = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-"""The watchdog of a group that is made while this is 0 only takes note of an error."""
+"""The variable that, when 0, creates groups whose watchdog only records errors."""
 
 PATIENCE = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
-"""Seconds for which the older class waits for a communicator to form; it is read once in each process."""
+"""The variable for the seconds that the older class waits for a communicator; read once per process."""
 
 STORE_TAKES_LISTENER: dict[str, Any] = {} if torch.__version__ >= "2.16" else {"use_libuv": False}
-"""Options for a TCPStore that is given its socket: 2.7 needs the older server, 2.16 warns of it."""
+"""The options for a TCPStore with a given socket: 2.7 needs the older server, and 2.16 warns about it."""
 
 _NEVER = timedelta(days=365)
 _making = threading.Lock()
@@ -50,36 +50,38 @@ def _newer_class() -> Any:
 
 
 def limit_waits(seconds: float) -> None:
-    """Have the older class give up a communicator that does not form; its own limit is half an hour."""
+    """Limit how long the older class waits for a communicator to form; its default is half an hour."""
     if _newer_class() is None:
         os.environ.setdefault(PATIENCE, str(math.ceil(seconds)))
 
 
 def make_backend(store: Any, rank: int, size: int, device: torch.device, within_s: float) -> Any:
-    """Make a group that never ends the process; its first collective forms the communicator."""
+    """Create an NCCL group that never terminates the process. Its first collective forms the communicator."""
     newer = _newer_class()
     nccl: Any = newer or dist.ProcessGroupNCCL
     options = nccl.Options()
-    options.config.blocking = 0  # else no limit holds while it is being formed
+    options.config.blocking = 0  # In blocking mode, no timeout applies while the communicator forms.
     if newer is None:
         options._timeout = _NEVER
         with _environment({NO_WATCHDOG: "1"}):
             return nccl(store, rank, size, options)
     options._timeout, options.lazy_init = timedelta(seconds=within_s), True
-    with _environment({NO_WATCHDOG: "0", ON_ERROR: "0"}):  # only its watchdog hears of the network's errors
-        return nccl(store, rank, size, options, device)  # which it would guess from the rank
+    # Keep the watchdog, because only the watchdog detects network errors.
+    with _environment({NO_WATCHDOG: "0", ON_ERROR: "0"}):
+        # torch would otherwise guess the device from the rank.
+        return nccl(store, rank, size, options, device)
 
 
 def formed(backend: Any) -> None:
-    """Lift the limit that was meant for forming the communicator."""
+    """Remove the timeout that applied while the communicator was forming."""
     if _newer_class() is not None:
         backend.set_timeout(_NEVER)
 
 
 @contextmanager
 def _environment(values: dict[str, str]) -> Iterator[None]:
-    """Set variables for one group only: those of the script keep their watchdog."""
-    with _making:  # two at once would leave a variable as the other has set it
+    """Set environment variables temporarily, so that the training script's groups keep their watchdog."""
+    with _making:  # Two concurrent calls would restore each other's temporary values.
         before = {name: os.environ[name] for name in values if name in os.environ}
         os.environ.update(values)
         try:
@@ -91,7 +93,7 @@ def _environment(values: dict[str, str]) -> Iterator[None]:
 
 
 def order_stream(work: Work) -> None:
-    """Make the current stream wait for a collective, and not the CPU; may raise like `last_word`."""
+    """Make the current stream, not the CPU, wait for a collective. Errors are as for `last_word`."""
     if _newer_class() is None:
         work.synchronize()
     else:
@@ -99,5 +101,5 @@ def order_stream(work: Work) -> None:
 
 
 def last_word(work: Work) -> None:
-    """Raise RuntimeError if a collective that is completed has failed; one that was aborted may look well."""
+    """Raise RuntimeError if a completed collective has failed. An aborted one may appear successful."""
     work.wait()

@@ -1,9 +1,9 @@
-"""What a collective returns: torch's Work, whose failures are ftkit's errors and whose wait always ends.
+"""Define the Work objects that collectives return, which raise ftkit's errors and never wait forever.
 
-`wait()` raises `Aborted` after `abort()`, `GroupError` after any other failure. gloo has a hole: an
-operation whose message is half received when its connection is lost is not told, and waits for its
-timeout. So no wait here relies on gloo alone: once the session is released, waits and futures end.
-Knows nothing of sockets or stores.
+`wait()` raises `Aborted` after `abort()`, and `GroupError` after any other failure. gloo does not notify an
+operation whose connection is lost while its message is partly received, so that operation waits for its
+timeout. No wait here therefore relies on gloo alone: all waits and futures end once the session is released.
+This module knows nothing about sockets or stores.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ _SLICE_S = 0.02
 _SLICE = timedelta(seconds=_SLICE_S)
 
 _POLL_S = 5e-5
-"""How often a device is asked whether it has done a collective."""
+"""The seconds between two polls of whether a device has finished a collective."""
 
 
 class Owner(Protocol):
-    """What a Work needs to know of the session in which it was launched."""
+    """The interface that a Work needs from the session in which it was launched."""
 
     aborted: str | None
     error: str | None
     released: bool
-    """Set when nothing can write into a tensor any more: who still waits, waits for nothing."""
+    """True once nothing can write to a tensor any more; any further waiting is pointless."""
 
     def failed(self, message: str) -> GroupError:
-        """Note a failed operation, and return the error that its caller should see."""
+        """Record a failed operation, and return the error that its caller should see."""
 
     def ended(self, work: Work) -> None:
-        """Count a collective as ended, whose future says so before the work itself does."""
+        """Mark a collective as ended; its future completes before its Work does."""
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Call back when the session is released, be it already, unless the work has `ended` before."""
+        """Call `callback` when the session is released, or now if it already is, unless `work` has ended."""
 
 
 class GroupWork(Work):
-    """A collective in flight."""
+    """A pending collective."""
 
     def __init__(self, inner: Work, owner: Owner) -> None:
         super().__init__()
@@ -60,7 +60,8 @@ class GroupWork(Work):
         """Wait until the collective has ended; raise GroupError or Aborted when it has failed."""
         until = None if timeout is None else monotonic() + timeout.total_seconds()
         while True:
-            # What ended just after its slice of time is asked again: only its last word counts.
+            # A collective that completes just after a wait times out is asked again; only its final result
+            # counts.
             ended = self._inner.is_completed()
             try:
                 self._inner.wait(_SLICE)
@@ -68,17 +69,18 @@ class GroupWork(Work):
                 if ended or self._owner.released:
                     raise self._owner.failed(str(error)) from error
             else:
-                self._owner.ended(self._inner)  # else the session keeps the tensors until the next launch
+                # Otherwise the session keeps the tensors until the next launch.
+                self._owner.ended(self._inner)
                 return True
             if until is not None and monotonic() > until:
-                raise GroupError("the collective did not end within the time that wait() was given")
+                raise GroupError("the collective did not end within the timeout passed to wait()")
 
     def is_completed(self) -> bool:
-        """Say whether the collective has ended, well or not."""
+        """Return True if the collective has ended, successfully or not."""
         return self._inner.is_completed() or self._owner.released
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Return a future of the outputs; it fails like `wait`, and always ends."""
+        """Return a future of the outputs, which fails like `wait` and always completes."""
         return self._future
 
     @cached_property
@@ -87,7 +89,8 @@ class GroupWork(Work):
         once = threading.Lock()
 
         def ended(raw: torch.futures.Future[Any]) -> None:
-            # gloo completes the future first, then the work: a callback may abort, and must not wait for us.
+            # gloo completes the future before the work. A callback may abort, and must not wait for this
+            # work.
             self._owner.ended(self._inner)
             if once.acquire(blocking=False):
                 try:
@@ -101,8 +104,9 @@ class GroupWork(Work):
             if once.acquire(blocking=False):
                 future.set_exception(self._owner.failed("the operation never ended"))
 
-        if not self._inner.is_completed():  # else its future calls back at once
-            self._owner.on_release(self._inner, released)  # first, or it would not be forgotten again
+        if not self._inner.is_completed():  # The future of a completed work calls back immediately.
+            # Register first, so that `ended` can unregister it.
+            self._owner.on_release(self._inner, released)
         self._inner.get_future().add_done_callback(ended)
         return future
 
@@ -116,9 +120,9 @@ class GroupWork(Work):
 
 
 class PeerWork(Work):
-    """A send or a receive in flight.
+    """A pending send or receive.
 
-    Waiting for it with gloo's own time limit would break the group, so a thread waits in our stead.
+    A wait with gloo's own timeout would break the group, so a helper thread does the waiting.
     """
 
     def __init__(self, inner: Work, owner: Owner) -> None:
@@ -138,7 +142,7 @@ class PeerWork(Work):
             if self._owner.released:
                 raise self._owner.failed("the operation never ended")
             if until is not None and monotonic() > until:
-                raise GroupError("the operation did not end within the time that wait() was given")
+                raise GroupError("the operation did not end within the timeout passed to wait()")
         if self._error is not None:
             raise self._owner.failed(self._error)
         return True
@@ -154,55 +158,55 @@ class PeerWork(Work):
             self._ended.set()
 
     def is_completed(self) -> bool:
-        """Say whether it has ended; gloo knows that only once somebody waits."""
+        """Return True if the operation has ended. gloo detects that only after a call to `wait`."""
         return self._inner.is_completed() or self._owner.released
 
     def source_rank(self) -> int:
-        """Return the sender of what was received."""
+        """Return the rank that sent the received tensor."""
         return self._inner.source_rank()
 
 
 class StreamOwner(Protocol):
-    """What a StreamWork needs to know of the session in which it was launched."""
+    """The interface that a StreamWork needs from the session in which it was launched."""
 
     backend: Any
 
     @property
     def is_aborting(self) -> bool:
-        """Whether an abort is under way; until it is over torch answers no question, and holds the GIL."""
+        """Return True during an abort, when any query to torch would block while holding the GIL."""
 
     def problem(self) -> GroupError | None:
-        """Return why the session is of no use any more, None while all is well."""
+        """Return the error that has made the session unusable, or None if the session is healthy."""
 
     def failed(self, message: str) -> GroupError:
-        """Note a failed operation, and return the error that its caller should see."""
+        """Record a failed operation, and return the error that its caller should see."""
 
     def ended(self, work: Work) -> None:
-        """Count a collective as ended."""
+        """Mark a collective as ended."""
 
 
 class StreamWork(Work):
-    """A collective on the stream of a device, which runs long after its launch.
+    """A collective on a device's stream, which may run long after its launch.
 
-    `wait()` orders the current stream after it and returns at once, as torch's does: nobody knows yet whether
-    the collective will end well. `wait(timeout)` stops the CPU until it has; when the time is over the
-    collective goes on.
+    As in torch, `wait()` makes the current stream wait for the collective and returns immediately, before the
+    outcome is known. `wait(timeout)` blocks the CPU until the collective has ended. If that wait times out,
+    the collective keeps running.
     """
 
     in_stream_order = True
-    """Whether `wait()` is such; a barrier's is not."""
+    """Whether `wait()` blocks only the stream; this is False for a barrier."""
 
     def __init__(self, inner: Work, owner: StreamOwner) -> None:
         super().__init__()
         self._inner = inner
         self._owner = owner
-        self._backend = owner.backend  # torch's work points to it, but does not keep it alive
+        self._backend = owner.backend  # torch's work points to the backend but does not keep it alive.
         self._is_well = False
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Order the current stream after it; with a timeout also wait until it has ended.
+        """Make the current stream wait for the collective; with a timeout, also block until it has ended.
 
-        Raises GroupError or Aborted when it has failed, and GroupError when the time is over.
+        Raise GroupError or Aborted if the collective has failed, and GroupError on timeout.
         """
         if timeout is None and self.in_stream_order:
             self.synchronize()
@@ -210,12 +214,12 @@ class StreamWork(Work):
             until = inf if timeout is None else monotonic() + timeout.total_seconds()
             while not self.has_ended():
                 if monotonic() > until:
-                    raise GroupError("the collective did not end within the time that wait() was given")
+                    raise GroupError("the collective did not end within the timeout passed to wait()")
                 sleep(_POLL_S)
         return True
 
     def has_ended(self) -> bool:
-        """Say whether it has ended well on the device; raise GroupError or Aborted when it has failed."""
+        """Return True if the collective succeeded on the device; raise GroupError or Aborted if it failed."""
         if self._is_well:
             return True
         self._check()
@@ -225,7 +229,7 @@ class StreamWork(Work):
             last_word(self._inner)
         except RuntimeError as error:
             raise self._owner.failed(str(error)) from error
-        self._check()  # an aborted one ends as if all were well
+        self._check()  # An aborted collective looks like a successful one.
         self._is_well = True
         self._owner.ended(self)
         return True
@@ -236,11 +240,11 @@ class StreamWork(Work):
             raise problem
 
     def is_completed(self) -> bool:
-        """Say whether it has ended on the device, well or not."""
+        """Return True if the collective has ended on the device, successfully or not."""
         return self._is_well or (not self._owner.is_aborting and self._inner.is_completed())
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Return torch's own future, which is complete at once: who waits for it orders a stream."""
+        """Return torch's own future, which is already complete; waiting for it blocks only a stream."""
         return self._inner.get_future()
 
     def result(self) -> list[torch.Tensor]:
@@ -258,23 +262,24 @@ class StreamWork(Work):
 
 
 def in_stream_order(work: Work) -> bool:
-    """Say whether `wait()` makes only a device wait: how the collective ends is not known after it."""
+    """Return True if `wait()` blocks only a device's stream, so the outcome is still unknown after it."""
     return bool(getattr(work, "in_stream_order", False))
 
 
 class FailedWork(Work):
-    """A collective that had failed before it began: the group is aborted, broken or was never configured."""
+    """A collective that could not start because the group is aborted, broken or not configured."""
 
     def __init__(self, error: GroupError) -> None:
         super().__init__()
-        self._kind, self._why = type(error), str(error)  # one raised twice would keep its first traceback
+        # An exception that is raised twice would keep its first traceback.
+        self._kind, self._why = type(error), str(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Raise the reason at once."""
+        """Raise the error that prevented the collective from starting."""
         raise self._kind(self._why)
 
     def is_completed(self) -> bool:
-        """Say yes: it has ended before it began."""
+        """Return True, because the collective failed before it started."""
         return True
 
     def get_future(self) -> torch.futures.Future[Any]:
@@ -284,9 +289,9 @@ class FailedWork(Work):
         return future
 
     def result(self) -> list[torch.Tensor]:
-        """Raise the reason at once."""
+        """Raise the error that prevented the collective from starting."""
         raise self._kind(self._why)
 
     def synchronize(self) -> None:
-        """Raise the reason at once."""
+        """Raise the error that prevented the collective from starting."""
         raise self._kind(self._why)

@@ -191,7 +191,7 @@ def test_abort_ends_a_configure_in_which_a_peer_never_comes(store: RendezvousSto
     with pytest.raises(Aborted, match="not even begun"):
         aborted.configure(store.address, "never", 0, 2, timeout_s=30)
     assert time.monotonic() - begun < limit(2)
-    with pytest.raises(GroupError, match="did not come"):
+    with pytest.raises(GroupError, match="did not connect"):
         late.configure(store.address, "never again", 0, 2, timeout_s=0.3)
 
 

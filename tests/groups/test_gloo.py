@@ -331,7 +331,7 @@ def test_the_error_names_the_peer_that_did_not_come(peers: Peers, store: Rendezv
         "configure", name="data", store=store.address, prefix="nobody", rank=0, size=3, timeout_s=0.5
     )()
     assert answer.error == "GroupError"
-    assert "did not come within 0.5 s: 1, 2" in answer.message
+    assert "did not join within 0.5 s: 1, 2" in answer.message
     assert answer.took_s < limit(0.5 + PROMPT_S)
 
 
@@ -366,7 +366,7 @@ def test_abort_ends_the_wait_for_a_peer_that_breaks_off_while_connecting(peers: 
         assert peer.tell("abort", name="late")().took_s < limit(PROMPT_S)
         assert configuring(PROMPT_S).error == "Aborted"
         wait_until(lambda: peer.ask("usage")["threads"] <= threads)
-        with pytest.raises(GroupError, match="rank 0 broke off"):
+        with pytest.raises(GroupError, match="rank 0 disconnected"):
             link.get("never")
         link.close()
 

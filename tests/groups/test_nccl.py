@@ -77,7 +77,7 @@ def test_who_waits_for_a_short_time_leaves_the_collective_alone(pair: Pair) -> N
     tensors = [torch.ones(3), torch.ones(3)]
     works = [group.allreduce(tensor) for group, tensor in zip(pair.groups, tensors, strict=True)]
     for _ in range(3):
-        with pytest.raises(GroupError, match="within the time"):
+        with pytest.raises(GroupError, match="within the timeout"):
             works[0].wait(SHORT)
     nccl_stand_in.device.finish(2)
     assert all(work.wait(LONG) for work in works)

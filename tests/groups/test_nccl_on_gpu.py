@@ -78,7 +78,7 @@ def one_stays_away(member: Member) -> None:
         return member.wait_for_all("waited", 3)
     work = member.group.allreduce(torch.ones(2**16, device="cuda"))
     assert work.wait(), "only the stream waits"
-    with pytest.raises(GroupError, match="within the time"):
+    with pytest.raises(GroupError, match="within the timeout"):
         work.wait(timedelta(seconds=0.1))
     assert member.group.errored() is None
     member.wait_for_all("waited", 3)

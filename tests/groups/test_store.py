@@ -100,7 +100,7 @@ def test_a_member_that_gave_up_before_all_came_may_come_again() -> None:
         assert again.wait_all(time.monotonic() + 10)
         assert other.wait_all(time.monotonic() + 10)
         again.close()
-        with pytest.raises(GroupError, match="rank 0 broke off"):
+        with pytest.raises(GroupError, match="rank 0 disconnected"):
             other.get("key")
         other.close()
 
@@ -108,7 +108,7 @@ def test_a_member_that_gave_up_before_all_came_may_come_again() -> None:
 def test_members_that_disagree_are_told() -> None:
     with RendezvousStore() as store:
         first = meet(store, "epoch/1", 0, 2)
-        for rank, size, problem in ((1, 3, "expects 3 ranks"), (0, 2, "a rank 0 here already")):
+        for rank, size, problem in ((1, 3, "expects 3 ranks"), (0, 2, "rank 0 has already joined")):
             wrong = meet(store, "epoch/1", rank, size)
             with pytest.raises(GroupError, match=problem):
                 wrong.wait_all(time.monotonic() + 10)

@@ -169,7 +169,9 @@ def test_a_source_that_keeps_damaging_is_banned_by_name(
 
     proxy = make_proxy(source.address, always)
     # The second bad chunk bans the source. Chunks that are in flight on other streams are still counted.
-    with pytest.raises(ChecksumError, match=f"{proxy.address}: it sent [2-9] chunks with a wrong checksum"):
+    with pytest.raises(
+        ChecksumError, match=f"{proxy.address}: the source sent [2-9] chunks with a wrong checksum"
+    ):
         make_transport().fetch([proxy.address], "v", zeros(state), deadline_s=20)
 
 
@@ -261,8 +263,8 @@ def test_the_error_names_every_source_and_what_it_did(
     with pytest.raises(SourceError) as caught:
         make_transport().fetch([broken.address, wrong.address, gone.address], "v", {}, deadline_s=30)
     text = str(caught.value)
-    assert f"{broken.address}: it closed the connection" in text
-    assert f"{wrong.address}: it refused the token" in text
+    assert f"{broken.address}: the source closed the connection" in text
+    assert f"{wrong.address}: the source refused the token" in text
     assert f"{gone.address}: cannot connect: Connection refused" in text
 
 

@@ -161,18 +161,21 @@ def test_states_without_bytes_arrive(make_transport: Make, assert_same: Same, st
     [
         (
             {"model": {"a": torch.zeros(3), "b": torch.zeros(2, 3)}},
-            r"model/b: .*float32\[2, 2\], here is float32\[2, 3\]",
+            r"model/b: .*float32\[2, 2\], but the destination has float32\[2, 3\]",
         ),
         (
             {"model": {"a": torch.zeros(3).double(), "b": torch.zeros(2, 2)}},
-            r"model/a: .*float32\[3\], here is float64\[3\]",
+            r"model/a: .*float32\[3\], but the destination has float64\[3\]",
         ),
         (
             {"model": {"a": torch.zeros(3), "b": torch.zeros(2, 2), "c": torch.zeros(1)}},
             "model/c: .*not at the source",
         ),
         ({"model": {"a": [torch.zeros(3)], "b": torch.zeros(2, 2)}}, "model/a: the source has a tensor"),
-        ({"model": {"a": torch.zeros(3), "b": torch.zeros(2, 2)}, "n": torch.ones(1)}, "n: here is a tensor"),
+        (
+            {"model": {"a": torch.zeros(3), "b": torch.zeros(2, 2)}, "n": torch.ones(1)},
+            "n: the destination has a tensor",
+        ),
     ],
 )
 def test_another_model_is_refused_before_anything_is_written(
@@ -190,7 +193,7 @@ def test_tensors_tied_here_but_not_at_the_source_are_refused(make_transport: Mak
     source = make_transport()
     source.publish("v", {"a": torch.ones(3), "b": torch.zeros(3)})
     tied = torch.zeros(3)
-    with pytest.raises(StateMismatch, match="b: it shares memory with a here"):
+    with pytest.raises(StateMismatch, match="b: the tensor shares memory with a here"):
         make_transport().fetch([source.address], "v", {"a": tied, "b": tied}, deadline_s=10)
 
 

@@ -174,7 +174,7 @@ def test_what_the_shards_do_not_hold_or_what_does_not_fit_is_refused(
     make_transport: Make, shards: list[list[str]]
 ) -> None:
     joiner = make_transport()
-    with pytest.raises(StateMismatch, match="first: the shards together do not hold all of it"):
+    with pytest.raises(StateMismatch, match="first: the sources' shards do not cover the whole tensor"):
         joiner.fetch_shards(shards[:1], "v", whole(), deadline_s=60)
     wrong = whole()
     wrong["bias"] = torch.zeros(999)

@@ -96,7 +96,7 @@ def test_an_extent_that_takes_too_long_is_given_to_others_long_before_the_end(
         [slow.address, *(proxy.address for proxy in paced)], "v", into, deadline_s=60, progress=progress
     )
     assert torch.equal(into["w"], state["w"])
-    assert any("took too long" in what and done < 25 * MB for done, what in seen)
+    assert any("was too slow" in what and done < 25 * MB for done, what in seen)
 
 
 @pytest.fixture

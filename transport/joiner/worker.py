@@ -32,7 +32,7 @@ HEDGE_S: Final = 0.1
 MAX_LOST: Final = 3
 """The number of consecutive broken connections, with no complete chunk, after which a source is dropped."""
 WATCH_S: Final = 0.01
-"""The seconds between two polls of another joiner's chunks, to be multiplied by the number of other joiners.
+"""The seconds between two polls of another joiner's chunks, multiplied by the number of other joiners.
 
 The polled joiner responds once it has more chunks.
 """

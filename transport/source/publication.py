@@ -104,7 +104,7 @@ class Publication:
         free, need = available_memory() - MARGIN, int(owed.sum()) * self.manifest.chunk
         if need > free:
             logger.warning(
-                "no memory to copy version %s for the fetches in progress: %d MiB are needed, %d MiB are free",
+                "no memory to copy version %s for the fetches in progress: %d MiB needed, %d MiB free",
                 self.version,
                 need >> 20,
                 max(0, free) >> 20,
@@ -194,7 +194,7 @@ class Board:
         publication.visits.cut()
 
     def linger(self, publication: Publication, linger_s: float) -> None:
-        """Start a thread that removes a publication once no client fetches it, or after `linger_s` seconds."""
+        """Start a thread that removes a publication once no client fetches it, or after `linger_s`."""
 
         def remove_when_idle() -> None:
             deadline = time.monotonic() + linger_s
