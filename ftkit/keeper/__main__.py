@@ -1,8 +1,8 @@
-"""`python -m ftkit.keeper`: read the `StartRequest`, say the port, keep the group until it is over.
+"""The keeper's entry point: read a `StartRequest`, report the port, and run until the group has ended.
 
-Group rank 0 starts it. It reads no environment and no command line: settings and secrets come as JSON on
-standard input, so that `ps` shows nothing. Its standard output carries one line, `{"port": …}` or
-`{"error": …}`.
+Group rank 0 starts `python -m ftkit.keeper`. Settings and secrets arrive as JSON on standard input instead of
+in the environment or on the command line, so that `ps` cannot show them. The keeper writes one line to
+standard output, `{"port": …}` or `{"error": …}`.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ logger = logging.getLogger(__name__)
 
 
 def main() -> int:
-    """Run a keeper; return its exit code."""
-    # Ctrl-C and `kill` are for the trainers: the keeper must outlive them by a moment, and tell etcd.
+    """Run a keeper and return its exit code."""
+    # Ctrl-C and `kill` are meant for the trainers. The keeper must outlive them to report their exit to etcd.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=StartRequest)
@@ -52,7 +52,7 @@ def main() -> int:
 
 @contextlib.contextmanager
 def _reachable(settings: Settings) -> Iterator[Settings]:
-    """Start, or find, an etcd of this machine if `embedded` is asked for."""
+    """Yield settings with real endpoints, after starting or finding the embedded etcd if it is requested."""
     if not settings.embedded:
         yield settings
         return
@@ -61,7 +61,7 @@ def _reachable(settings: Settings) -> Iterator[Settings]:
 
 
 def _answer(reply: StartReply) -> None:
-    """Say how the start went, and close standard output: whoever holds its other end may wait for that."""
+    """Write the startup reply and close standard output, because the reader may wait for end-of-file."""
     with contextlib.suppress(OSError):
         sys.stdout.buffer.write(msgspec.json.encode(reply) + b"\n")
         sys.stdout.buffer.flush()
@@ -73,10 +73,10 @@ if __name__ == "__main__":
     try:
         code = main()
     except BaseException:
-        logger.exception("the keeper ends")
+        logger.exception("the keeper is exiting after an unexpected error")
         code = 1
     logging.shutdown()
     sys.stderr.flush()
-    # Everything is closed. The interpreter's own end may wait for ever for a lock of gRPC's, whose thread it
-    # has ended itself.
+    # Skip interpreter shutdown, since everything is closed. Shutdown can hang on a gRPC lock that is held by
+    # a thread that the interpreter has already stopped.
     os._exit(code)

@@ -1,8 +1,8 @@
-"""Decide whether a replica group may join the job: its settings, its model and its name are compared with the
-job's.
+"""Decide whether a replica group may join the job, by comparing its settings and model with the job's.
 
-The first member writes the job's `config`; all others must match it. When no member is live, a group with
-other settings starts the job anew. Of two live processes with one replica id the second is refused.
+The first member writes the job's `config` key, and all other members must match it. If no member is live, a
+group with different settings restarts the job with those settings. If two live processes use the same replica
+id, the second one is refused.
 """
 
 from __future__ import annotations
@@ -30,11 +30,14 @@ _AGREED = (
 _SHAPE = re.compile(r"\[[^][]*\]")
 
 _MAX_LAYOUT_BYTES = 400_000
-"""A longer layout is left out of the config: etcd takes 1.5 MB at most. The fingerprint still tells."""
+"""The size limit for the model layout in the config, because an etcd request is limited to 1.5 MB.
+
+A larger layout is omitted. The fingerprint still detects a different model.
+"""
 
 
 class Admitted(NamedTuple):
-    """The revision of the config that the group agrees with, and the job's secret."""
+    """The result of an admission: the revision of the matching config, and the job's secret."""
 
     revision: int
     token: str
@@ -49,7 +52,10 @@ def own_config(
     fingerprint: str,
     layout: tuple[str, ...],
 ) -> JobConfig:
-    """Return what this group would write if it were the first; `group_world_size` 0: others may differ."""
+    """Return the config that this group would write as the first member.
+
+    A `group_world_size` of 0 allows groups with different numbers of ranks.
+    """
     return JobConfig(
         schema=SCHEMA,
         min_replicas=policy.min_replicas,
@@ -72,7 +78,7 @@ def _digest(token: str) -> str:
 
 
 def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
-    """Name the first setting in which a group differs from its job, or None."""
+    """Describe the first setting in which a group differs from its job, or return None if they match."""
     if ours.schema != theirs.schema:
         return f"its release of ftkit speaks protocol version {ours.schema}, and the job's {theirs.schema}"
     for name in _AGREED:
@@ -96,7 +102,7 @@ def _text(name: str, value: float) -> str:
 
 
 def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | None:
-    """Name the first difference between two models whose fingerprints differ; lazy shapes are none."""
+    """Describe the first difference between two model layouts. Lazy shapes match any shape."""
     if not (ours and theirs) or ours == theirs:
         return "it has another fingerprint (names, shapes or dtypes of parameters, or how gradients are sent)"
     for mine, jobs in itertools.zip_longest(ours, theirs, fillvalue="no such tensor"):
@@ -107,13 +113,13 @@ def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | N
 
 
 class Admission:
-    """Has one replica group let into its job.
+    """The procedure that admits one replica group to its job.
 
-    `takeover` is set when the group is a member already and only its keeper is new: its incarnation.
+    `takeover` is the group's incarnation if the group is already a member and only its keeper is new.
 
-    A script may make several trainings, one after the other, and `training` is the number of this one. Who is
-    still in an earlier one is waited for. None: the script cannot leave one out, and trains with whoever is
-    there.
+    A script may run several trainings in sequence, and `training` is the index of the current one. The group
+    waits for members that are still in an earlier training. None means that the script cannot skip a
+    training, so the group trains with whichever members are present.
     """
 
     def __init__(
@@ -135,24 +141,25 @@ class Admission:
         self._training = training
         self._takeover = takeover
         self.is_member = False
-        """Whether the member key was written: from then on the group is never refused for what it is."""
+        """Whether the member key has been written. After that, a mismatch never gets the group refused."""
 
     def admit(self) -> Admitted | str:
-        """Agree on the job's config, writing it if need be; or say for whom the group has to wait.
+        """Agree on the job's config and write it if necessary, or return why the group must wait.
 
-        A member puts back what etcd has lost, or takes over the secret of who was faster (I8).
+        If etcd has lost its data, a member restores the config, or adopts the secret of a group that wrote
+        the config first (I8).
 
         Raises:
-            JobMismatch: live members have agreed on something else.
-            Overtaken: the others are in a later training.
+            JobMismatch: live members have agreed on a different config.
+            Overtaken: the other members are in a later training.
             KeeperError: the group was declared dead while it had no keeper.
-            EtcdError: etcd cannot be used now.
+            EtcdError: etcd is currently unusable.
         """
         if not self.is_member:
             if self._takeover is not None:
                 self._check_alive()
             elif self._training is not None and (busy := self._in_earlier_training(self._training)):
-                return f"waiting for {busy} to end the training before this one"
+                return f"waiting for {busy} to finish the previous training run"
         while True:
             kv = self._etcd.get(self._keys.config)
             theirs: JobConfig | None = None if kv is None else decode("config", kv.key, kv.value)
@@ -178,13 +185,13 @@ class Admission:
                 return Admitted(written.revision, self._token or self._config.token)
 
     def _check_alive(self) -> None:
-        """Raise if this incarnation was declared dead: the other members have acted on that."""
+        """Raise KeeperError if this incarnation was declared dead, because its peers have acted on that."""
         kv = self._etcd.get(self._keys.departed_of(self._replica_id))
         departed = None if kv is None else decode("departed", kv.key, kv.value)
         if departed is not None and departed.incarnation == self._takeover:
             raise KeeperError(
-                f"{self._replica_id} was declared dead ({departed.how}) while its keeper was away; "
-                "start it again"
+                f"{self._replica_id} was declared dead ({departed.how}) while it had no keeper; "
+                "restart this replica"
             )
 
     def _others(self) -> list[Record | None]:
@@ -193,7 +200,7 @@ class Admission:
         return [decode("members", kv.key, kv.value) for kv in kvs if kv.key != own]
 
     def _in_earlier_training(self, training: int) -> str | None:
-        """Name a live member that has yet to end an earlier training than this one; raise if one is ahead."""
+        """Return a live member that is still in an earlier training. Raise Overtaken if a member is ahead."""
         for record in self._others():
             if record is not None and record.training > training:
                 raise Overtaken(

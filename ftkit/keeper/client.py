@@ -1,8 +1,10 @@
-"""Start the keeper, talk to it, replace it when it dies. This runs in the trainer: it imports neither etcd3
-nor grpc.
+"""Start the keeper (the group's sidecar process), communicate with it, and replace it if it dies.
 
-Group rank 0 starts the keeper's process. When that dies, rank 0 starts another one with the same port and
-secret; all ranks connect again and repeat what the new keeper has to know. Training does not stop for that.
+This module runs in the trainer, so it imports neither etcd3 nor grpc.
+
+Group rank 0 starts the keeper process. If the keeper dies, rank 0 starts a new one with the same port and
+secret. All ranks then reconnect and resend the messages that the new keeper needs. Training continues
+meanwhile.
 """
 
 from __future__ import annotations
@@ -35,18 +37,18 @@ logger = logging.getLogger(__name__)
 
 _START_S = 60.0
 _SILENCE_S = 5.0
-"""A keeper that sends nothing for so long, not even a heartbeat, has stopped and is replaced."""
+"""The minimum seconds without any message or heartbeat after which a keeper is replaced."""
 _POLL_S = 0.5
 _RETRY_S = 0.05
 _MOST_STARTS = 5
 _STARTS_WITHIN_S = 60.0
-"""A keeper that has to be started more than `_MOST_STARTS` times within this time is given up."""
+"""The window in seconds in which at most `_MOST_STARTS` keepers are started before the client gives up."""
 
 _FROM_KEEPER: msgspec.json.Decoder[msg.ToRank] = msgspec.json.Decoder(msg.ToRank)
 
 
 class KeeperAddress(msgspec.Struct, frozen=True):
-    """Where a keeper listens, and the secret that it and its ranks share."""
+    """The address on which a keeper listens, and the secret that it shares with its ranks."""
 
     host: str
     port: int
@@ -59,8 +61,8 @@ class KeeperAddress(msgspec.Struct, frozen=True):
 class KeeperClient:
     """One rank's connection to its keeper. `send` may be called from any thread.
 
-    On a thread of its own, `on_message` gets what the keeper says, and `on_lost` why no keeper can be had any
-    more.
+    A background thread calls `on_message` with each message from the keeper, and calls `on_lost` with the
+    error if the keeper is lost and cannot be replaced.
     """
 
     def __init__(
@@ -80,42 +82,42 @@ class KeeperClient:
         self._on_message = on_message
         self._on_lost = on_lost
         self._address: KeeperAddress | None = None
-        """Its port is 0 until the first keeper has said it."""
+        """The keeper's address. The port is 0 until the first keeper has reported it."""
         self._progress: int | None = None
-        """Descriptor of the memory that the ranks share with their keeper (rank 0 only)."""
+        """The file descriptor of the memory that the ranks share with their keeper (rank 0 only)."""
         self._process: subprocess.Popen[bytes] | None = None
         self._starts: list[float] = []
         self._lock = threading.Lock()
         self._connection: Connection | None = None
         self._sent: dict[type, msg.ToKeeper] = {}
-        """The last message of each kind that still holds: another keeper would have to know it."""
+        """The latest message of each type that still applies. These are resent to a replacement keeper."""
         self._running: Quorum | None = None
-        """The quorum that this rank is in, or was offered after it had asked for one."""
+        """The quorum that this rank is in, or that it was offered in response to a request."""
         self._following: Quorum | None = None
-        """The quorum that this rank was offered while it was in the running one."""
+        """The next quorum, if it was offered while this rank was still in the running quorum."""
         self._closed = threading.Event()
         self._is_over = False
-        """Whether the keeper has said that the group is over: it will end, and is not to be replaced."""
+        """Whether the keeper has reported that the group has ended. It will exit and must not be replaced."""
         self._reader: threading.Thread | None = None
 
     # -- used by the trainer -----------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the keeper's process (rank 0 only); `address` waits for it."""
+        """Start the keeper process (rank 0 only). Call `address` to wait until it is ready."""
         alone = self._settings.group_world_size == 1
         host = "127.0.0.1" if alone else self._settings.advertise
         self._address = KeeperAddress(host, 0, uuid.uuid4().hex + uuid.uuid4().hex)
         try:
             self._progress = make_progress_memory(self._settings.group_world_size)
         except (OSError, AttributeError) as error:
-            logger.warning("this machine has no memory to share with the keeper: %s", error)
+            logger.warning("could not create shared memory for the keeper: %s", error)
         self._spawn(self._address, takeover=False)
 
     def address(self) -> KeeperAddress:
-        """Wait until the keeper that was started listens, and return its address.
+        """Wait until the keeper is listening, and return its address.
 
         Raises:
-            FtkitError: the keeper's own error, e.g. ConfigError for an unreadable certificate.
+            FtkitError: the keeper's own error, for example ConfigError for an unreadable certificate.
         """
         assert self._address is not None, "started"
         if not self._address.port:
@@ -123,7 +125,7 @@ class KeeperClient:
         return self._address
 
     def connect(self, address: KeeperAddress) -> None:
-        """Connect to the keeper and say hello; `on_message` gets what it says from now on."""
+        """Connect to the keeper, send `Hello`, and start passing its messages to `on_message`."""
         self._address = address
         self._greet(self._dial(time.monotonic() + self._settings.timeout))
         self._reader = threading.Thread(target=self._run, name="ftkit-keeper", daemon=True)
@@ -142,7 +144,7 @@ class KeeperClient:
             try:
                 _tell(connection, msg.Size(settings.planned_replicas))
                 return msgspec.json.decode(connection.recv(deadline), type=msg.Size).replicas
-            except OSError:  # the time is over, or the keeper has died and is being replaced
+            except OSError:  # The deadline passed, or the keeper died and is being replaced.
                 if time.monotonic() >= deadline:
                     raise EtcdUnavailable(
                         f"could not read the planned size of job {settings.job!r} within "
@@ -152,7 +154,7 @@ class KeeperClient:
                 connection.close()
 
     def send(self, message: msg.ToKeeper) -> None:
-        """Send a message; while there is no keeper, the next one gets it."""
+        """Send a message. If no keeper is connected, the message is sent to the next keeper."""
         with self._lock:
             self._sent[type(message)] = message
             if isinstance(message, ev.Entered):
@@ -164,7 +166,7 @@ class KeeperClient:
             _tell(connection, message)
 
     def close(self, timeout_s: float = 5.0) -> None:
-        """Close the connection. Without a `Goodbye` before, the keeper takes this rank for dead."""
+        """Close the connection. Unless `Goodbye` was sent first, the keeper treats this rank as dead."""
         self._closed.set()
         with self._lock:
             connection, self._connection = self._connection, None
@@ -182,12 +184,15 @@ class KeeperClient:
         if process.stdout is not None:
             process.stdout.close()
         if reader is None:
-            process.kill()  # no rank has ever connected to it, so etcd knows nothing of the group
+            process.kill()  # No rank ever connected, so the group has no keys in etcd.
         try:
             process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            # etcd is away, and the keeper waits to write the proof of our end.
-            logger.warning("the keeper (pid %d) goes on until etcd has heard of our end", process.pid)
+            # etcd is unreachable, and the keeper is waiting to record the group's exit there.
+            logger.warning(
+                "the keeper (pid %d) keeps running until it has reported this replica's exit to etcd",
+                process.pid,
+            )
             _outliving.append(process)
 
     # -- the reader's thread -----------------------------------------------------------------------
@@ -200,31 +205,35 @@ class KeeperClient:
                 if self._closed.is_set() or self._is_over:
                     return
                 logger.warning(
-                    "the keeper of %s is lost (%s); starting another", self._settings.replica_id, why
+                    "lost the keeper of %s (%s); starting a new keeper", self._settings.replica_id, why
                 )
                 self._replace()
         except Exception as error:
             if not self._closed.is_set():
-                logger.warning("the keeper of %s is lost for good: %s", self._settings.replica_id, error)
+                logger.warning(
+                    "the keeper of %s was lost and cannot be replaced: %s", self._settings.replica_id, error
+                )
                 self._on_lost(error)
         finally:
-            if self._connection is not None:  # made while `close` was called
+            # This connection may have been opened concurrently with `close`.
+            if self._connection is not None:
                 self._connection.close()
 
     def _read(self, connection: Connection) -> str:
-        """Hand what the keeper says to `on_message` until the connection ends; return why it did."""
+        """Pass the keeper's messages to `on_message` until the connection closes, and return the reason."""
         silence_s = max(_SILENCE_S, self._settings.lease_ttl + 1.0)
         silent_s = 0.0
         while True:
             try:
                 message = _FROM_KEEPER.decode(connection.recv(time.monotonic() + _POLL_S))
             except TimeoutError:
-                # Added up bit by bit: while this process itself stood still, the keeper was not silent.
+                # Count polls instead of elapsed time, so that time in which this process was suspended does
+                # not count.
                 silent_s += _POLL_S
-                if self._rank > 0 or silent_s < silence_s:  # only rank 0 can replace it
+                if self._rank > 0 or silent_s < silence_s:  # Only rank 0 can replace the keeper.
                     continue
                 connection.close()
-                return f"it has said nothing for {silence_s:g} s"
+                return f"it sent no message for {silence_s:g} s"
             except (OSError, ValueError, RecursionError) as error:
                 connection.close()
                 return str(error)
@@ -241,7 +250,7 @@ class KeeperClient:
             self._on_message(message)
 
     def _replace(self) -> None:
-        """Start another keeper (rank 0 only) and connect to it, within `timeout`."""
+        """Start a new keeper (rank 0 only) and connect to it within `timeout`."""
         assert self._address is not None, "there was a keeper"
         deadline = time.monotonic() + self._settings.timeout
         with self._lock:
@@ -251,12 +260,12 @@ class KeeperClient:
             self._spawn(self._address, takeover=True)
             self._wait_port()
             if self._closed.is_set():
-                self._end_process()  # no rank will ever connect to it
+                self._end_process()  # The client is closed, so no rank will connect to the new keeper.
                 return
         self._greet(self._dial(deadline))
 
     def _dial(self, deadline: float) -> Connection:
-        assert self._address is not None, "started, or told by rank 0"
+        assert self._address is not None, "the address comes from start() or from rank 0"
         host, port, secret = self._address.host, self._address.port, self._address.secret.encode()
         while True:
             now = time.monotonic()
@@ -271,9 +280,10 @@ class KeeperClient:
     def _greet(self, connection: Connection) -> None:
         hello = msgspec.structs.replace(self._hello(), running=self._running)
         if sum(map(len, hello.layout)) > MAX_FRAME // 2:
-            hello = msgspec.structs.replace(hello, layout=())  # the fingerprint says enough, if not where
+            # The fingerprint still detects a mismatch, but cannot locate it.
+            hello = msgspec.structs.replace(hello, layout=())
         _tell(connection, hello)
-        with self._lock:  # what is said from now on comes after it
+        with self._lock:  # The lock ensures that new messages are sent after the replayed ones.
             for message in self._sent.values():
                 _tell(connection, message)
             self._connection = connection
@@ -286,7 +296,7 @@ class KeeperClient:
         self._starts = [t for t in self._starts if now - t < _STARTS_WITHIN_S]
         if len(self._starts) >= _MOST_STARTS:
             raise KeeperError(
-                f"the keeper has ended {len(self._starts)} times within {_STARTS_WITHIN_S:.0f} s"
+                f"the keeper has exited {len(self._starts)} times within {_STARTS_WITHIN_S:.0f} s"
             )
         self._starts.append(now)
         request = msg.StartRequest(
@@ -299,7 +309,8 @@ class KeeperClient:
             launch=launch_news(),
             takeover=takeover,
         )
-        package = Path(errors.__file__).parent.parent  # where the keeper finds ftkit, too
+        # With this working directory, the keeper imports the same ftkit.
+        package = Path(errors.__file__).parent.parent
         process = subprocess.Popen(
             [sys.executable, "-m", "ftkit.keeper"],
             stdin=subprocess.PIPE,
@@ -313,12 +324,12 @@ class KeeperClient:
             stdin.write(msgspec.json.encode(request) + b"\n")
 
     def _wait_port(self) -> int:
-        """Wait for the `StartReply` of the keeper that was started; return its port."""
+        """Wait for the new keeper's `StartReply` and return its port."""
         process = self._process
         if process is None or process.stdout is None:
-            raise KeeperError("the keeper has ended at its start; build a new Manager to try again")
+            raise KeeperError("the keeper exited during startup; create a new Manager to try again")
         with process.stdout as stdout:
-            poll = select.poll()  # unlike select() it takes descriptors above 1023
+            poll = select.poll()  # Unlike select(), poll() accepts descriptors above 1023.
             poll.register(stdout, select.POLLIN)
             ready = poll.poll(_START_S * 1000)
             line = stdout.readline() if ready else b""
@@ -326,8 +337,8 @@ class KeeperClient:
             answer = msgspec.json.decode(line, type=msg.StartReply)
         except msgspec.DecodeError:
             self._end_process()
-            how = "did not answer" if not ready else f"ended with code {process.returncode}"
-            raise KeeperError(f"the keeper {how} at its start; its output above says more") from None
+            how = "did not answer" if not ready else f"exited with code {process.returncode}"
+            raise KeeperError(f"the keeper {how} during startup; see its output above") from None
         if answer.error:
             self._end_process()
             kind = getattr(errors, answer.kind, KeeperError)
@@ -335,7 +346,7 @@ class KeeperClient:
         return answer.port
 
     def _end_process(self) -> None:
-        """Kill the last keeper: one that was only stopped (SIGSTOP) would go on beside its successor."""
+        """Kill the previous keeper. If it was only suspended, it could resume alongside its successor."""
         process, self._process = self._process, None
         if process is not None:
             process.kill()
@@ -343,17 +354,17 @@ class KeeperClient:
 
 
 def _tell(connection: Connection, message: msg.ToKeeper) -> None:
-    # If this fails, so does the reader's thread, which connects again and repeats the message.
+    # If sending fails, the reader thread also fails. It then reconnects and resends the message.
     with contextlib.suppress(OSError):
         connection.send(msgspec.json.encode(message))
 
 
 _outliving: list[subprocess.Popen[bytes]] = []
-"""Keepers that live longer than their client; kept here, or Python would warn of a process still running."""
+"""The keepers that outlive their client. The reference avoids Python's warning about a running process."""
 
 
 def _absolute(settings: Settings) -> Settings:
-    """Make paths absolute: the keeper runs in another directory."""
+    """Make the certificate paths absolute, because the keeper runs in a different directory."""
     paths = {
         name: os.path.abspath(path)
         for name in ("etcd_ca_cert", "etcd_cert", "etcd_key")

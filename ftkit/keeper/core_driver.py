@@ -1,10 +1,10 @@
-"""Feed the core (`ftkit.core.machine.Member`) with events, and carry out its effects.
+"""Feed events to the protocol state machine (the core, `ftkit.core.machine.Member`) and apply its effects.
 
     etcd  ->  etcd_watcher.py  ->  CoreDriver  ->  core  ->  CoreDriver  ->  etcd_writer.py  ->  etcd
                      the ranks  ->  keeper.py  ->  core  ->  keeper.py  ->  the ranks
 
-All of it runs on the thread of one event loop. What may block (watches, writes, the lease) has a thread of
-its own, which hands over what it learns by `post`.
+The driver and the core run on the thread of one event loop. Anything that can block (watches, writes, the
+lease) runs on its own thread and delivers its results through `post`.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ from ftkit.keeper.etcd_watcher import ConfigSeen, EtcdWatcher, StalenessDetector
 from ftkit.keeper.etcd_writer import EtcdWriter
 
 News = ev.Event | ev.Waiting | Admitted | ConfigSeen | Exception
-"""What other threads hand over."""
+"""An item that another thread passes to `CoreDriver.post`."""
 
 
 def take_together(news: deque[News]) -> list[News]:
-    """Take the next piece of news; if that is a change in etcd, with all changes that follow it in a row.
+    """Pop the next item. If it is an etcd change, also pop the changes that directly follow it.
 
-    The core reacts once to all of them: in a job of thousands of members it could not keep up otherwise.
+    The core processes the batch in one call. Otherwise it could not keep up in a job with thousands of
+    members.
     """
     taken = [news.popleft()] if news else []
     while taken and isinstance(taken[0], ev.Changed) and news and isinstance(news[0], ev.Changed):
@@ -40,11 +41,11 @@ def take_together(news: deque[News]) -> list[News]:
 
 
 class CoreDriver:
-    """The core of one member, and all that connects it with etcd.
+    """One member's protocol state machine, together with its etcd lease, watcher and writer.
 
-    Callbacks come on the loop's thread: `on_effect` gets what the ranks are to be told, `on_handled` each
-    event that the core has handled, `on_admitted` the job's secret, also when it has changed, `on_error` what
-    went wrong with etcd.
+    All callbacks run on the event loop's thread. `on_effect` receives the effects to send to the ranks, and
+    `on_handled` receives each event that the core has handled. `on_admitted` receives the job's secret, on
+    admission and whenever it changes. `on_error` receives etcd errors.
     """
 
     def __init__(
@@ -80,30 +81,31 @@ class CoreDriver:
             etcd,
             lease_ttl_s,
             policy.outage_grace / 4,
-            on_new=lambda: self.post(ev.Held(None, member=False)),  # so that the core writes the keys
+            # This event makes the core rewrite its keys under the new lease.
+            on_new=lambda: self.post(ev.Held(None, member=False)),
             on_error=self.post,
         )
         self.writer = EtcdWriter(etcd, keys, replica_id, incarnation, self.lease, self.post)
         self._watcher = EtcdWatcher(etcd, keys, replica_id, self.post)
 
     def start(self) -> None:
-        """Ask for a lease, so that it is there when the group is admitted."""
+        """Start the writer and request a lease, so that the lease exists when the group is admitted."""
         self.lease.start()
         self.writer.start()
 
     def join(self, ready: ev.Ready, admission: Admission) -> None:
-        """Become a member, as soon as the job admits the group."""
+        """Request admission to the job, and become a member once it is granted."""
         self._ready, self._admission = ready, admission
         self.writer.submit(admission)
 
     def close(self) -> None:
-        """Write and watch no more, and give the lease back: the member's keys vanish."""
+        """Stop the writer and the watches, and revoke the lease, which deletes the member's keys."""
         self.writer.close()
         self._watcher.close()
         self.lease.close()
 
     def post(self, news: News) -> None:
-        """Have news handled soon, in order; from any thread."""
+        """Queue an item for in-order handling on the event loop. This method is thread-safe."""
         self._news.append(news)
         self._loop.call_soon_threadsafe(self._take_next)
 
@@ -116,7 +118,7 @@ class CoreDriver:
             elif isinstance(news, ev.Waiting):
                 self._on_effect(news)
             elif isinstance(news, ConfigSeen):
-                # I8: a member puts back what etcd has lost, or takes over the secret of who was faster.
+                # I8: restore a config that etcd has lost, or adopt the secret of a group that wrote it first.
                 if self._admitted is not None:
                     self._ask_admission()
             elif isinstance(news, Admitted):
@@ -139,11 +141,11 @@ class CoreDriver:
 
     @property
     def leaves(self) -> bool:
-        """Whether somebody has asked this group to leave."""
+        """Whether this group has been asked to leave."""
         return self._core.was_asked
 
     def feed_now(self, *events: ev.Event) -> None:
-        """Have the core handle events, and carry out its effects."""
+        """Pass events to the core immediately, and apply its effects."""
         self._check_staleness()
         self._work(*events)
 
@@ -166,33 +168,34 @@ class CoreDriver:
             self.writer.note(event)
             self._on_handled(event)
 
-    # -- what is repeated --------------------------------------------------------------------------
+    # -- periodic checks - --------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Do what is due even if nothing happens; to be called twice a second."""
+        """Run the periodic staleness check and retry the admission. Call this method twice a second."""
         self._check_staleness()
         if self._admitted is None:
             self._ask_admission()
 
     def etcd_age(self) -> float | None:
-        """Return for how many seconds etcd's state has been unknown here; None if it never was known.
+        """Return the age in seconds of this keeper's view of etcd, or None if it never had a current view.
 
-        It is known when etcd answers *and* the core has seen all that had changed. A renewed lease alone
-        proves nothing (I3): the watch may have yet to show the quorum that has replaced this member.
+        The view is current only when etcd answers *and* the core has seen all changes. A renewed lease alone
+        is not enough (I3), because the watch may not yet have delivered a quorum that excludes this member.
         """
         return None if self._known_at is None else time.monotonic() - self._known_at
 
     def _check_staleness(self) -> None:
-        """Tell the core when what it has seen may be old news (I3), before it believes anything else."""
+        """Notify the core if its view of etcd may be stale (I3), before it handles any other event."""
         heard, broken, now = self.lease.heard, self._watcher.broken_since, time.monotonic()
         if self._core.record is None or heard == 0.0:
             return
-        if broken is not None:  # it may hide a new quorum, while the lease is kept alive (I3)
+        # A broken watch can hide a new quorum even while the lease is being renewed (I3).
+        if broken is not None:
             heard = max(self._began, min(heard, broken))
         watcher = self._watcher
         found = self._staleness.check(now - heard, now, refresh=watcher.refresh, is_fresh=watcher.is_fresh)
         if found == ev.Silence(False):
-            self.post(found)  # after all that the watches have posted
+            self.post(found)  # Queue this event behind everything that the watches have posted.
         elif found is not None:
             self._handle(found)
         elif self._core.seen.is_complete() and not self._core.silent:

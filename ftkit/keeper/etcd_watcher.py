@@ -1,7 +1,7 @@
-"""Watch the job's keys in etcd and turn what changes into events for the core.
+"""Watch the job's keys in etcd and turn changes into events for the protocol state machine.
 
-Each keeper has one watch; the few that may propose a quorum have another one, of `tickets/`, so that a change
-of membership costs O(N) messages and not O(N²).
+Every keeper has one watch. Only the few keepers that may propose a quorum also watch `tickets/` (the join
+requests), so that a membership change costs O(N) messages instead of O(N²).
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from ftkit.etcd.watch import Watch, WatchEvent
 
 
 class ConfigSeen(NamedTuple):
-    """The job's config has changed, or the keys were listed anew: then etcd may have lost its data."""
+    """The notice that the job's config changed, or that keys were relisted and etcd may have lost data."""
 
 
 class EtcdWatcher:
-    """The watches of one keeper. `post` gets what they show, from their threads."""
+    """The etcd watches of one keeper. Their threads pass events and errors to `post`."""
 
     def __init__(
         self,
@@ -38,36 +38,37 @@ class EtcdWatcher:
 
     def start(self) -> None:
         """Start the watch that every keeper has."""
-        # One range of keys, from `abort` to `members/`, brings a death and its proof in one message. What
-        # only some need (tickets, the timeline, stats) comes later in the alphabet.
+        # Watching one key range, from `abort` to `members/`, delivers a member's removal and its proof of
+        # death in one message. Keys that only some keepers need (tickets, timeline, stats) sort after this
+        # range.
         sections: tuple[ev.Section, ...] = ("abort", "control", "departed", "epoch", "finished", "members")
         self._watch("members", self._keys.abort, prefix_end(self._keys.members), sections)
 
     def watch_tickets(self, on: bool) -> None:
-        """Start or end the watch of `tickets/`."""
+        """Start or stop watching `tickets/`."""
         if on and "tickets" not in self._watches:
             self._watch("tickets", self._keys.tickets, prefix_end(self._keys.tickets), ("tickets",))
         elif not on and "tickets" in self._watches:
             self._watches.pop("tickets").close(wait=False)
 
     def refresh(self) -> None:
-        """Have every change brought that etcd has made by now; see `is_fresh`."""
+        """Ask the watches to catch up with etcd's current state. `is_fresh` reports when they have."""
         for watch in self._watches.values():
             watch.refresh()
 
     def is_fresh(self) -> bool:
-        """Say whether all has been posted that etcd had when `refresh` was called last."""
+        """Return True if all changes made before the last call to `refresh` have been posted."""
         return all(watch.is_fresh for watch in self._watches.values())
 
     def close(self) -> None:
-        """End all watches; does not wait for them."""
+        """Close all watches without waiting for their threads."""
         watches, self._watches = self._watches, {}
         for watch in watches.values():
             watch.close(wait=False)
 
     @property
     def broken_since(self) -> float | None:
-        """Monotonic time since when one of the watches is interrupted; None when all work."""
+        """The monotonic time since which any watch has been interrupted, or None if all watches work."""
         broken = (watch.broken_since for watch in self._watches.values())
         return min((since for since in broken if since is not None), default=None)
 
@@ -99,7 +100,7 @@ class EtcdWatcher:
                 self._post(change)
 
     def _change(self, kv: KV | WatchEvent) -> ev.Changed | None:
-        """Decode it; None if we need it not, as an operator's request to another member."""
+        """Decode a key change. Return None if it is irrelevant, such as a request to another member."""
         place = self._keys.locate(kv.key)
         if place is None or (place[0] == "control" and place[1].partition("/")[2] != self._replica_id):
             return None
@@ -108,24 +109,24 @@ class EtcdWatcher:
 
 
 class StalenessDetector:
-    """Decide when what the watches have shown is old news (I3). Pure: ages and times go in.
+    """The logic that decides when a keeper's view of etcd is stale (I3). Ages and times are arguments.
 
-    It is once etcd has not answered for as long as a lease lives, be it that etcd was away or that this
-    process stood still. It is news again when etcd answers *and* the watches have been refreshed: the changes
-    of the meantime may still be on their way.
+    The view becomes stale when etcd has not answered for one lease TTL, either because etcd was unreachable
+    or because this process was suspended. It becomes current again when etcd answers *and* the watches have
+    been refreshed, because changes from the gap may still be in transit.
     """
 
     def __init__(self, lease_ttl_s: float) -> None:
         self._ttl_s = lease_ttl_s
         self.stale = False
         self._checked = math.inf
-        """When `check` was called last: a process that stood still finds a renewed lease, but old news."""
+        """The time of the last `check`. It reveals a suspension even if the lease was renewed since."""
         self._refreshing = False
 
     def check(
         self, answer_age_s: float, now: float, *, refresh: Callable[[], None], is_fresh: Callable[[], bool]
     ) -> ev.Silence | None:
-        """Return what to tell the core, or None; call `refresh` when it is time for that."""
+        """Return an event if the staleness changed, otherwise None. Call `refresh` once etcd is back."""
         stood_still = now > self._checked + self._ttl_s
         self._checked = now
         if answer_age_s > self._ttl_s or stood_still:

@@ -1,8 +1,8 @@
-"""Carry out the core's effects on etcd: write the member's keys, a quorum, an abort, the proof of its death.
+"""Apply the protocol state machine's effects to etcd: member keys, quorums, aborts and proofs of death.
 
-One thread writes, so that a slow etcd holds up neither the event loop nor the lease. Of each kind only the
-newest effect waits: the core repeats what has not come true. Every write is a transaction that compares
-revisions first, so that a late one changes nothing.
+A dedicated thread writes, so that a slow etcd blocks neither the event loop nor lease renewal. Only the
+newest effect of each kind is queued, because the state machine (the core) repeats any effect that has not
+been applied. Every write is a transaction that compares revisions first, so a delayed write changes nothing.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ logger = logging.getLogger(__name__)
 PROOF_TTL_S = 3600
 _RETRIES = 10
 _TWICE_BYTES = 100_000
-"""A larger quorum gets its copy by a request of its own: etcd takes at most 1.5 MB in one."""
+"""The size above which a quorum's history copy is written separately. A request is limited to 1.5 MB."""
 
 Write = ev.Hold | ev.Depart | ev.PutAbort | ev.PutQuorum | ev.AckControl | Admission | Stats
-"""What the thread can be asked for: effects of the core, the group's admission, and figures to publish."""
+"""A task for the writer thread: an effect of the core, the group's admission, or metrics to publish."""
 
 
 class _MemberKey(NamedTuple):
-    """Our member key as it stands in etcd; revision 0: it does not."""
+    """The last known state of this member's key in etcd. Revision 0 means that the key does not exist."""
 
     revision: int = 0
     lease: int = 0
@@ -44,10 +44,10 @@ class _MemberKey(NamedTuple):
 
 
 class EtcdWriter:
-    """The thread that writes.
+    """The thread that writes to etcd for one keeper.
 
-    `post` gets the core's answers (`Held`, `Vanished`, `ProposalFailed`), `Admitted`, why the group has to
-    wait, and what went wrong: an EtcdError may pass, after any other error the group cannot go on.
+    `post` receives the results for the core (`Held`, `Vanished`, `ProposalFailed`), `Admitted`, reasons for
+    waiting, and errors. An EtcdError may be temporary. Any other error is fatal for the group.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class EtcdWriter:
         self._closed = False
         self._admission: Admission | None = None
         self._config_revision = 0
-        """Of the config under which the group was admitted."""
+        """The revision of the config under which the group was admitted."""
         self._own = _MemberKey()
         self._ticket_revision = 0
         self._proof_lease = 0
@@ -79,11 +79,11 @@ class EtcdWriter:
         self._thread = threading.Thread(target=self._run, name="keeper writer", daemon=True)
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start the writer thread."""
         self._thread.start()
 
     def submit(self, write: Write) -> None:
-        """Carry something out soon, in place of an older one of its kind that still waits."""
+        """Queue a write, replacing any pending write of the same kind."""
         if isinstance(write, ev.Hold | ev.Depart):
             kind = "keys"
         else:
@@ -93,13 +93,13 @@ class EtcdWriter:
             self._changed.notify()
 
     def note(self, event: ev.Event) -> None:
-        """Keep what the watch shows of the `abort` key: then a death is told without reading that first."""
+        """Cache the watched value of the `abort` key, so that reporting a death needs no extra read."""
         if isinstance(event, ev.Changed | ev.Listed) and event.section == "abort":
             found = event.found if isinstance(event, ev.Listed) else (event,)
             self._abort_seen = found[0] if found else ev.Changed("abort", "", None)
 
     def close(self) -> None:
-        """Write no more."""
+        """Stop the writer thread and discard pending writes."""
         with self._changed:
             self._closed = True
             self._changed.notify()
@@ -125,12 +125,12 @@ class EtcdWriter:
                 self._post(error)
                 return
             with self._changed:
-                # While etcd was slow the core has repeated it: do not write it again.
+                # Drop a duplicate that the core submitted while this write was in progress.
                 if isinstance(write, ev.Hold) and self._pending.get(kind) == write:
                     del self._pending[kind]
 
     def _carry_out(self, write: Write) -> bool:
-        """Try once. False: something else stood in etcd than what we knew, and we know that now."""
+        """Attempt a write once. Return False if etcd held unexpected values and a retry is needed."""
         if isinstance(write, ev.Hold):
             return self._hold(write)
         if isinstance(write, ev.Depart):
@@ -158,13 +158,14 @@ class EtcdWriter:
         self._post(answer)
 
     def _hold(self, effect: ev.Hold) -> bool:
-        """Write or delete the member key and the ticket, if both are as we last wrote them.
+        """Write or delete the member key and the ticket, if neither has changed since our last write.
 
-        So a late copy of an older request, which a frozen server may still carry out, undoes nothing.
+        The condition ensures that a delayed copy of an older request, which a suspended server may still
+        execute, cannot undo a newer write.
         """
         ticket, record, lease = effect.ticket, effect.record, self._lease.id
         if not lease and record is not None:
-            return True  # the core asks again when there is one
+            return True  # The core repeats the effect once there is a lease.
         conditions = [
             Unchanged(self._member, self._own.revision),
             Unchanged(self._ticket, self._ticket_revision),
@@ -176,7 +177,7 @@ class EtcdWriter:
         then: list[Op] = [Delete(self._ticket)]
         if ticket is not None:
             then = [Put(self._ticket, encode(ticket), lease)]
-        # All members watch the member key, so it is written only when it has changed.
+        # All members watch the member key, so write it only if it has changed.
         stays = (self._own.lease, self._own.record) == (lease, record)
         if not stays:
             then.append(Delete(self._member) if record is None else Put(self._member, encode(record), lease))
@@ -198,7 +199,7 @@ class EtcdWriter:
         holder = answer.found.get(self._member)
         if self._learn(holder):
             return False
-        if record is None:  # there is nothing of ours to delete
+        if record is None:  # The key belongs to another process, so there is nothing to delete.
             self._post(ev.Held(None, member=False))
             return True
         assert holder is not None, "another process has our name"
@@ -206,7 +207,7 @@ class EtcdWriter:
         return False
 
     def _learn(self, member: KV | None) -> bool:
-        """Note what stands at our member key; return False if another process has put it there."""
+        """Record the current state of our member key. Return False if another process wrote it."""
         self._own = _MemberKey()
         if member is None:
             return True
@@ -217,29 +218,29 @@ class EtcdWriter:
         return True
 
     def _wait_for_name(self, holder: KV) -> None:
-        """Wait until the member key of another incarnation is gone: its machine may have been reset just now.
+        """Wait until another incarnation's member key expires, as after a reboot of its machine.
 
         Raises:
-            NameInUse: it is alive, as its lease is being renewed.
+            NameInUse: the other incarnation is alive, because its lease is being renewed.
         """
         record = decode("members", holder.key, holder.value) or Record(replica_id="", incarnation="")
         name, who = self._replica_id, f"{record.host or 'an unknown host'}, pid {record.pid}"
-        self._post(ev.Waiting(f"waiting for the lease of an earlier {name} ({who}) to run out"))
+        self._post(ev.Waiting(f"waiting for the lease of an earlier {name} ({who}) to expire"))
         last, deadline, renewals = float("inf"), float("inf"), 0
         while not self._closed:
             now = self._etcd.get(holder.key)
             if now is None or now.create_revision != holder.create_revision:
                 return
             left = self._etcd.time_to_live(holder.lease) if holder.lease else float("inf")
-            # etcd gives whole seconds only, and takes a moment to let a lease run out.
-            if left > last:  # its owner has renewed it, or a new leader of etcd, which does so once
+            # etcd reports only whole seconds, and expires a lease slightly late.
+            if left > last:  # The owner renewed the lease, or a new etcd leader did so once.
                 renewals, deadline = renewals + 1, float("inf")
             deadline = min(deadline, time.monotonic() + left + 2.5)
-            # A key without a lease will never go away.
+            # A key without a lease never expires.
             if renewals > 1 or left == float("inf") or time.monotonic() > deadline:
                 raise NameInUse(
-                    f"{name} is already running ({who}); give this one another replica_id "
-                    "(`ftkit launch`: --first-index, or --prefix), or end the other first"
+                    f"{name} is already running ({who}); give this replica a different replica_id "
+                    "(`ftkit launch`: --first-index, or --prefix), or stop the other process first"
                 )
             last = left
             time.sleep(0.2)
@@ -254,7 +255,7 @@ class EtcdWriter:
     # -- the end -----------------------------------------------------------------------------------
 
     def _depart(self, effect: ev.Depart) -> bool:
-        """In one transaction, delete the member key and the ticket, put the proof of death and the abort."""
+        """Atomically delete the member key and the ticket, and write the proof of death and the abort."""
         try:
             self._proof_lease = self._proof_lease or self._etcd.grant(PROOF_TTL_S)
             if not self._prove(effect):
@@ -263,9 +264,10 @@ class EtcdWriter:
             self._proof_lease = 0
             return False
         except EtcdNoSpace as error:
-            # The others see the member vanish all the same: its lease is given back in a moment.
-            logger.warning("no proof of death can be written: %s", error)
-        self.close()  # the core asks again if the watch has shown the abort before this answer
+            # The peers still see the member disappear, because its lease is about to be revoked.
+            logger.warning("could not record this replica's exit in etcd: %s", error)
+        # Ignore the repeat that the core submits if the watch delivers the abort before this result.
+        self.close()
         self._post(ev.Vanished())
         return True
 
@@ -287,8 +289,9 @@ class EtcdWriter:
         return answer.succeeded or not self._learn(answer.found.get(self._member))
 
     def _before(self, abort: Abort) -> Unchanged | None:
-        """Return as a condition how the `abort` key stands; None if it ends this quorum, or a later one."""
-        seen, self._abort_seen = self._abort_seen, None  # if the watch lags, the next try reads
+        """Return a condition that `abort` is unchanged, or None if it covers this or a later quorum."""
+        # Use the cached value only once. If it is stale, the retry reads the key.
+        seen, self._abort_seen = self._abort_seen, None
         if seen is not None and not (isinstance(seen.value, Abort) and seen.value.epoch >= abort.epoch):
             return Unchanged(self._keys.abort, seen.revision)
         found = self._etcd.get(self._keys.abort)
@@ -298,7 +301,7 @@ class EtcdWriter:
         return Unchanged(self._keys.abort, _revision(found))
 
     def _acknowledge(self, key: str) -> None:
-        """Delete an operator's request, but not a newer one."""
+        """Delete an operator's request, unless a newer request has replaced it."""
         kv = self._etcd.get(key)
         if kv is not None:
             self._etcd.txn([Unchanged(key, kv.mod_revision)], [Delete(key)])
@@ -306,13 +309,13 @@ class EtcdWriter:
     # -- the job's keys ----------------------------------------------------------------------------
 
     def _put_abort(self, abort: Abort) -> bool:
-        """Put `abort`, unless one for this or a later quorum stands there."""
+        """Write the `abort` key, unless it already refers to this or a later quorum."""
         as_it_is = self._before(abort)
         put = Put(self._keys.abort, encode(abort))
         return as_it_is is None or self._etcd.txn([as_it_is], [put]).succeeded
 
     def _put_quorum(self, effect: ev.PutQuorum) -> None:
-        """Put the quorum and its copy in the timeline, if nobody has put one since this one was decided."""
+        """Write the quorum and its history copy, unless another quorum was written since it was decided."""
         quorum, now = effect.quorum, time.time()
         number = max(quorum.id, number_by_time(now)) if effect.by_time else quorum.id
         quorum = msgspec.structs.replace(quorum, id=number, time=quorum.time or now)

@@ -59,10 +59,10 @@ class JobSize:
 
     def _try_to_store(self, own: int, lease: int) -> int:
         size = self._agreed or self._oldest()
-        if not size:  # several groups may get here at the same time: the first write wins
+        if not size:  # Several groups may get here at the same time, and the first write wins.
             self._etcd.put(self._key, str(own).encode(), lease)
             size = self._oldest() or own
-            if size == own:  # a second write would make this key newer than the keys of the losers
+            if size == own:  # A second write would make this key newer than the other groups' keys.
                 self._agreed, self._stored_with = size, lease
         if self._stored_with != lease:
             self._etcd.put(self._key, str(size).encode(), lease)

@@ -1,8 +1,9 @@
-"""The life of a replica group: its ranks connect, it joins the job, its ranks ask for quorums, it ends.
+"""Manage a replica group's lifecycle: its ranks connect, it joins the job, requests quorums and exits.
 
-One thread runs the event loop, and all state of `Keeper` belongs to it. What may block has threads of its
-own, which hand over what they learn: `rank_connections.py` what the ranks say, `liveness.py` how their
-processes are. All that concerns the other members is decided by the core, behind `core_driver.py`.
+One thread runs the event loop and owns all state of `Keeper`. Blocking work runs on other threads, which pass
+their results to the loop: `rank_connections.py` delivers the ranks' messages, and `liveness.py` reports the
+state of their processes. The protocol state machine (the core, see `core_driver.py`) makes all decisions that
+involve other members.
 """
 
 from __future__ import annotations
@@ -37,20 +38,20 @@ logger = logging.getLogger(__name__)
 
 HEARTBEAT_S = 0.5
 _EXIT_STATUS_S = 0.15
-"""When a rank's connection closes, how long to wait for `liveness.py` to say how its process ended."""
+"""The seconds to wait for `liveness.py` to report a rank's exit status after its connection closes."""
 _DRAIN_S = 2.0
-"""How long the last messages to the ranks may take."""
+"""The seconds allowed for sending the final messages to the ranks."""
 _FOLLOW_S = 0.05
-"""When a rank has left unplanned, how long to wait for the others, which usually leave at the same step."""
+"""The seconds to wait for the other ranks after one leaves unplanned. They usually leave at the same step."""
 _RECOVERY_S = 0.1
-"""How long the keeper of a dead group leaves etcd and the processors to the survivors, then cleans up."""
+"""The seconds by which a dead group's keeper delays its cleanup, to leave etcd and the CPUs to survivors."""
 
 
 class Keeper:
-    """The keeper of one replica group; `run` returns when the group is over."""
+    """The sidecar agent of one replica group. `run` returns when the group has ended."""
 
     def __init__(self, request: msg.StartRequest, etcd: Etcd) -> None:
-        """Listen for the ranks; all else begins with `run`."""
+        """Start listening for the ranks. All other activity starts in `run`."""
         settings = self._settings = request.settings
         self._name = settings.replica_id
         self._incarnation = request.incarnation
@@ -63,28 +64,29 @@ class Keeper:
         self._group = ReplicaGroup(settings.group_world_size, self._name, self._incarnation)
         self._ranks: dict[int, Peer] = {}
         self._stopped: set[int] = set()
-        """Ranks whose processes do not run (SIGSTOP, a debugger)."""
+        """The ranks whose processes are suspended, for example by SIGSTOP or a debugger."""
         self._admitted: Admitted | None = None
         self._is_member = False
-        """Whether the member key was written, and the ranks were welcomed."""
+        """Whether the member key has been written and the ranks have been sent `Welcome`."""
         self._is_ending = False
-        """Whether the group has died, left or been refused; it may remain to tell etcd."""
+        """Whether the group has died, left or been refused. The keeper may keep running to update etcd."""
         self._waiting = ""
-        """Why the core says that there is no quorum yet."""
+        """The core's latest reason why there is no quorum yet."""
         self._last_error = ("", 0.0)
-        """What went wrong with etcd last, and when; empty once it answers again."""
+        """The last etcd error and its time. The text is cleared when etcd answers again."""
         self._herald = Herald(*request.launch)
         self._stats = StatsSchedule(settings.stats_interval)
         self._speaks = False
-        """Whether this member publishes a quorum's first step at once, for all: they take it together."""
+        """Whether this member immediately publishes a quorum's first step on behalf of all members."""
         self._progress: ProgressReader | None = None
         self._progress_file = request.progress_file
         try:
             self._progress = ProgressReader(self._progress_file)
         except KeeperError as error:
-            has_ended = not Path(self._progress_file).parent.exists()  # the process whose memory it is
+            # The process that owned the shared memory has exited.
+            has_ended = not Path(self._progress_file).parent.exists()
             level = logging.INFO if has_ended else logging.WARNING
-            logger.log(level, "going without stats and without progress_timeout: %s", error)
+            logger.log(level, "metrics and progress_timeout are disabled: %s", error)
         self._core = CoreDriver(
             self._loop,
             etcd,
@@ -109,7 +111,8 @@ class Keeper:
             mutex=lambda rank: None if self._progress is None else self._progress.mutex(rank),
         )
         self._server = listen_for_ranks(
-            settings.bind if settings.group_world_size > 1 else "127.0.0.1",  # one rank is on this machine
+            # A single rank is always on this machine.
+            settings.bind if settings.group_world_size > 1 else "127.0.0.1",
             request.port,
             request.secret,
             heard=lambda *heard: self._soon(self._on_message, *heard),
@@ -117,13 +120,13 @@ class Keeper:
         )
         self.port = self._server.port
         self._parent = request.parent
-        self._liveness.add(0, self._parent)  # it may end before it has connected
+        self._liveness.add(0, self._parent)  # Rank 0 may exit before it connects.
 
     def run(self) -> None:
-        """Work until the group is over. If this raises, rank 0 sees the process end and starts another."""
+        """Run until the group has ended. If this method raises, the process exits and rank 0 replaces it."""
         self._core.start()
         self._heartbeat()
-        if self._takeover:  # a rank that died together with the last keeper never connects
+        if self._takeover:  # A rank that died together with the previous keeper never reconnects.
             self._loop.call_later(self._settings.timeout, self._give_up_missing)
         self._loop.run_forever()
         if self._crash is not None:
@@ -131,16 +134,16 @@ class Keeper:
         self._close()
 
     def _soon(self, callback: Any, *arguments: Any) -> None:
-        """Have a method called on the loop's thread, from any other."""
+        """Schedule a callback on the event loop from another thread."""
         self._loop.call_soon_threadsafe(callback, *arguments)
 
     def _on_crash(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """A callback has raised."""
+        """Record the exception that a callback raised, and stop the event loop."""
         self._crash = self._crash or context.get("exception") or KeeperError(context["message"])
         loop.stop()
 
     def _close(self) -> None:
-        """Send the ranks the last messages; leave nothing in etcd but the proof of the end."""
+        """Send the final messages to the ranks, and remove the group's keys except for its proof of death."""
         if self._group.goodbye() is not None:
             self._tell_all(msg.Gone())
         for peer in self._ranks.values():
@@ -179,7 +182,7 @@ class Keeper:
     # -- the ranks join ----------------------------------------------------------------------------
 
     def _on_hello(self, peer: Peer, hello: msg.Hello) -> None:
-        """A rank has connected; when it is the last one, ask whether the job takes the group."""
+        """Register a rank that has connected. After the last rank, request admission to the job."""
         why = self._group.joined(hello)
         if why is not None:
             logger.warning("%s: %s", self._name, why)
@@ -222,13 +225,15 @@ class Keeper:
         )
 
     def _on_admitted(self, admitted: Admitted) -> None:
-        """The job takes the group, or has another secret, as after a loss of etcd's data."""
+        """Handle the group's admission, or a change of the job's secret after etcd lost its data."""
         before, self._admitted = self._admitted, admitted
         if before is None:
             self._feed_group()
             self._feed_goodbye()
         elif self._is_member and before.token != admitted.token:
-            logger.warning("the job's secret was made anew, as after a loss of etcd's data; taking it over")
+            logger.warning(
+                "the job's secret changed, probably because etcd lost its data; using the new secret"
+            )
             self._welcome()
 
     def _welcome(self) -> None:
@@ -238,7 +243,7 @@ class Keeper:
             file = self._progress_file if shared else ""
             tell(peer, msg.Welcome(job_token=self._admitted.token, progress_file=file))
 
-    # -- the ranks talk ----------------------------------------------------------------------------
+    # -- messages from ranks-----------------------------------------------------------------------
 
     def _on_message(self, peer: Peer, message: msg.ToKeeper) -> None:
         rank = self._rank_of(peer)
@@ -247,7 +252,7 @@ class Keeper:
         elif isinstance(message, msg.Size):
             self._size.agree(message.replicas, lambda size: self._soon(tell, peer, msg.Size(size)))
         elif rank is None:
-            return  # it was refused
+            return  # This connection was refused.
         elif isinstance(message, ev.Goodbye):
             self._group.goodbyes[rank] = message
             if not message.planned:
@@ -261,7 +266,7 @@ class Keeper:
         return next((rank for rank, its in self._ranks.items() if its is peer), None)
 
     def _feed_group(self) -> None:
-        """Feed the core with what all ranks of the group have said by now."""
+        """Pass the core the events on which all ranks of the group now agree."""
         for event in self._group.news() if self._admitted is not None else ():
             self._core.feed_now(event)
 
@@ -271,7 +276,7 @@ class Keeper:
             self._end(goodbye)
 
     def _follow(self) -> None:
-        """One rank has left unplanned, after an exception say, and others have not: let them leave, too."""
+        """Make the remaining ranks leave after one rank left unplanned, for example after an exception."""
         if self._is_ending or len(self._group.goodbyes) == self._group.size:
             return
         left = ", ".join(map(str, sorted(self._group.goodbyes)))
@@ -290,13 +295,14 @@ class Keeper:
 
     def _heartbeat(self) -> None:
         self._loop.call_later(HEARTBEAT_S, self._heartbeat)
-        if os.getppid() != self._parent:  # `liveness.py` knows it sooner, unless the kernel is an old one
+        # This is a fallback for old kernels. Normally `liveness.py` notices the exit sooner.
+        if os.getppid() != self._parent:
             self._on_end(0, "ended")
         self._core.look()
         self._size.refresh()
         self._publish()
         for rank, peer in self._ranks.items():
-            if rank not in self._stopped:  # it reads nothing now
+            if rank not in self._stopped:  # A suspended rank does not read its connection.
                 tell(peer, msg.Heartbeat(etcd_age_s=self._core.etcd_age()))
         error, since = self._last_error
         if error and self._etcd.channel.heard > since + HEARTBEAT_S:
@@ -305,11 +311,12 @@ class Keeper:
                 self._tell_waiting(self._waiting)
 
     def _publish(self) -> None:
-        """Publish the group's figures, if it is time for that."""
+        """Publish the group's metrics if they are due."""
         first, now = self._read_progress(0), time.monotonic()
         if first is None or not self._is_member:
             return
-        lease = self._core.lease.id  # with the last one the figures have gone
+        # The metrics were deleted with the previous lease, so a new lease triggers a publication.
+        lease = self._core.lease.id
         news = (first.version.epoch if self._speaks else 0, bool(self._stopped), lease)
         last = self._stats.due(first, news, now)
         if last is not None:
@@ -320,7 +327,7 @@ class Keeper:
     # -- the group ends ----------------------------------------------------------------------------
 
     def _on_close(self, peer: Peer, why: str) -> None:
-        """A rank's connection is closed: without a goodbye before, the rank is dead, and so is the group."""
+        """Handle a closed rank connection. Without a prior `Goodbye`, the whole group counts as dead."""
         rank = self._rank_of(peer)
         if rank is None:
             return
@@ -334,7 +341,9 @@ class Keeper:
         before = bool(self._stopped)
         (self._stopped.add if is_stopped else self._stopped.discard)(rank)
         if before != bool(self._stopped):
-            logger.warning("%s: rank %d %s", self._name, rank, "stopped" if is_stopped else "goes on")
+            logger.warning(
+                "%s: rank %d %s", self._name, rank, "is suspended" if is_stopped else "has resumed"
+            )
             self._core.feed_now(ev.Frozen(is_stopped))
 
     def _on_end(self, rank: int, how: str) -> None:
@@ -343,18 +352,18 @@ class Keeper:
             self._die(how, rank)
 
     def _evict(self) -> None:
-        """An operator has asked the group to leave at once, and it is still here."""
+        """Kill the group if it has not left by itself after an operator evicted it."""
         if not self._is_ending:
             self._die("evicted")
             self._liveness.kill()
 
     def _give_up_missing(self) -> None:
-        """The ranks had time to connect to this keeper, which has taken over from a dead one."""
+        """Declare the group dead if a rank has not reconnected to this replacement keeper in time."""
         if not self._group.complete:
             self._die("did not return to its new keeper", self._group.missing()[0])
 
     def _die(self, how: str, rank: int | None = None) -> None:
-        """Declare the group dead because `rank` is, unless its end has begun already."""
+        """Declare the group dead, optionally because of `rank`, unless the group is already ending."""
         if self._is_ending:
             return
         if rank is not None and self._group.size > 1:
@@ -366,7 +375,7 @@ class Keeper:
         self._end(ev.Died(how=how, version=FRESH if progress is None else progress.version))
 
     def _end(self, event: ev.Died | ev.Goodbye) -> None:
-        """Have the core write the proof of the group's end, if the job knows the group at all."""
+        """Make the core record the group's exit in etcd, or just stop if the group was never admitted."""
         self._is_ending = True
         if self._admitted is None and not self._takeover:
             self._loop.stop()
@@ -377,33 +386,33 @@ class Keeper:
         self._core.feed_now(event)
 
     def _give_up(self) -> None:
-        logger.error("%s: its end could not be told to etcd in time", self._name)
+        logger.error("%s: could not report the group's exit to etcd within takeover_after", self._name)
         self._loop.stop()
 
     def _refuse(self, error: Exception) -> None:
-        """The group cannot take part: tell the ranks why, and end."""
+        """Report to the ranks why the group cannot take part in the job, and stop the keeper."""
         if not isinstance(error, FtkitError):
-            raise error  # a mistake of ours: end as after a crash
+            raise error  # This is a bug in ftkit, so treat it as a crash.
         name = next(kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__))
         logger.warning("%s is refused: %s", self._name, error)
-        self._herald.waits("")  # for nothing any more
+        self._herald.waits("")  # Notify the launcher that the group is no longer waiting.
         theirs = error.user_data if isinstance(error, errors.Overtaken) else {}
         self._tell_all(msg.Refused(error=name, message=str(error), user_data=theirs))
         self._is_ending = True
         self._loop.stop()
 
-    # -- what goes wrong ---------------------------------------------------------------------------
+    # -- errors --------- ---------------------------------------------------------------------------
 
     def _read_progress(self, rank: int) -> RankProgress | None:
         try:
             return None if self._progress is None else self._progress.read(rank)
-        except ValueError:  # closed, or a phase that another version of ftkit knows
+        except ValueError:  # The memory is closed, or holds a phase from another ftkit version.
             return None
 
     def _on_error(self, error: Exception) -> None:
-        """Something went wrong in one of the threads; if it is etcd, it may answer again."""
-        # Only an operator can do something about a full etcd, or one that denies access: a newcomer is told,
-        # a member can live with it until then.
+        """Handle an error from a background thread. Most etcd errors are temporary, and others are fatal."""
+        # Only an operator can fix a full etcd or denied access. A joining group therefore fails immediately,
+        # whereas an existing member keeps running until the problem is fixed.
         is_new = self._group.complete and not (self._is_member or self._takeover)
         if not isinstance(error, EtcdError) or (is_new and isinstance(error, EtcdAuthError | EtcdNoSpace)):
             self._refuse(error)

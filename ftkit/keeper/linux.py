@@ -1,4 +1,4 @@
-"""What Linux offers, but not every Python: conda-forge's has no pidfds and no memory without a file."""
+"""Wrappers for pidfds and memfd_create, which some Python builds (such as conda-forge's) do not provide."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ import sys
 
 _C = ctypes.CDLL(None, use_errno=True)
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-"""System calls as recent as these have one number on all processors; older C libraries lack the functions."""
+"""The system call numbers, which are the same on all architectures. Older C libraries have no wrappers."""
 
 _CLOSE_ON_EXEC = 1
 
 
 def open_pidfd(pid: int) -> int:
-    """Return a descriptor of a process, which stays that one's when its pid has gone to another."""
+    """Return a pidfd, which keeps referring to the same process even if its pid is reused."""
     return _call(_PIDFD_OPEN, pid, 0)
 
 
 def send_signal(pidfd: int, number: signal.Signals) -> None:
-    """Send a signal to the process of a descriptor; ProcessLookupError if it has ended."""
+    """Send a signal through a pidfd. Raise ProcessLookupError if the process has exited."""
     _call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def make_memory(name: str) -> int:
-    """Return a descriptor of new memory, which other processes can map; its name is for debuggers only."""
+    """Create anonymous shared memory and return its descriptor. The name is only for debugging."""
     return _checked(_C.memfd_create(name.encode(), _CLOSE_ON_EXEC))
 
 

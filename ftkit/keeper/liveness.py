@@ -1,9 +1,9 @@
-"""Notice when a rank's process on this machine ends, is stopped (SIGSTOP, a debugger) or hangs.
+"""Detect when a rank's process on this machine exits, is suspended (SIGSTOP, a debugger) or hangs.
 
-Its end is known first by a mutex that the process holds (`robust_mutex.py`): the kernel releases it before it
-frees the process's memory, and the flags of its threads then prove that it ends. Without the mutex, its pidfd
-tells the same some milliseconds later. Both work while forked children still hold the rank's connection open.
-Whether it is stopped or hangs is looked up ten times a second.
+An exit is detected first through a mutex that the process holds (`robust_mutex.py`). The kernel releases the
+mutex before it frees the process's memory, and the thread flags then confirm that the process is exiting.
+Without the mutex, the pidfd reports the exit some milliseconds later. Both methods work even if forked
+children keep the rank's connection open. Suspensions and hangs are checked ten times a second.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ logger = logging.getLogger(__name__)
 
 CHECK_S = 0.1
 _MOST_S = 0.3
-"""More time than this between two checks counts as this much: the keeper itself may have stood still."""
+"""The maximum seconds counted between two checks, because the keeper itself may have been suspended."""
 
 
 @dataclasses.dataclass
 class _Process:
-    """A rank's process, and what was noticed of it."""
+    """A rank's process and its observed state."""
 
     pid: int
     descriptor: int
     stopped_s: float = 0.0
     is_stopped: bool = False
     since: float = 0.0
-    """When its phase had begun at the last check, in which it has been busy for `busy_s`."""
+    """The start of the rank's phase at the last check. The rank has been busy in it for `busy_s`."""
     busy_s: float = 0.0
     has_ended: bool = False
 
 
 class LivenessMonitor:
-    """Watches the processes it was given by `add`. All happens on the thread of the event loop.
+    """A monitor for the processes registered with `add`. All callbacks run on the event loop's thread.
 
-    `on_end` gets the rank whose process has ended, or hangs, and how. `on_stop` gets the rank whose process
-    has been stopped for `freeze_grace`, or goes on again. `read` returns what a rank has noted of its
-    progress, `mutex` the mutex that it holds; None if there is none.
+    `on_end` receives a rank whose process has exited or hangs, with a description. `on_stop` receives a rank
+    whose process has been suspended for `freeze_grace` seconds or has resumed. `read` returns a rank's
+    recorded progress and `mutex` returns the mutex that it holds. Both return None if that is unavailable.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class LivenessMonitor:
         self._checked_at = 0.0
 
     def add(self, rank: int, pid: int) -> bool:
-        """Watch a rank from now on; say whether that is possible (it is on this machine, and alive)."""
+        """Start monitoring a rank. Return False if its process is not alive on this machine."""
         try:
             descriptor = open_pidfd(pid)
         except OSError as error:
@@ -93,24 +93,26 @@ class LivenessMonitor:
         return True
 
     def reports(self, rank: int) -> bool:
-        """Say whether this rank's process was given to `add`, so that its end is reported."""
+        """Return True if this rank's process is monitored, so that its exit will be reported."""
         return rank in self._processes
 
     def kill(self) -> None:
-        """End all ranks' processes by force; safe against reused pids."""
+        """Kill all monitored processes. Using pidfds makes this safe against pid reuse."""
         for process in self._processes.values():
             with contextlib.suppress(ProcessLookupError):
                 send_signal(process.descriptor, signal.SIGKILL)
 
     def _wait_released(self, rank: int, process: _Process, mutex: RobustMutex) -> None:
-        """Wait, on a thread of its own, until the kernel releases the mutex that the rank's process holds."""
+        """Wait on a dedicated thread until the kernel releases the mutex that the rank's process holds."""
         try:
             while not process.has_ended:
                 if mutex.wait(0.5) and _ends(process.pid):
                     self._loop.call_soon_threadsafe(self._end, rank, process)
                     return
         except (OSError, AttributeError) as error:
-            logger.info("the end of rank %d will be noticed by its pidfd only: %s", rank, error)
+            logger.info(
+                "the exit of rank %d will be detected only by its pidfd, which is slower: %s", rank, error
+            )
 
     def _end(self, rank: int, process: _Process) -> None:
         if not process.has_ended:
@@ -133,7 +135,7 @@ class LivenessMonitor:
             process.is_stopped = not process.is_stopped
             self._on_stop(rank, process.is_stopped)
         progress = None if self._progress_timeout is None or stops else self._read(rank)
-        # In a vote too: if nobody is waited for, the training thread itself does not come back.
+        # Voting also counts as work: if no collective is pending, the training thread itself is stuck.
         works = progress is not None and progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING)
         if progress is None or not works or progress.pending or progress.since != process.since:
             process.busy_s = 0.0
@@ -148,7 +150,7 @@ class LivenessMonitor:
 
 
 def _ends(pid: int) -> bool:
-    """Say whether the process ends, and not only the thread that held the mutex; look for 0.2 s."""
+    """Return True if the whole process, not just the mutex's thread, starts exiting within 0.2 s."""
     until, pause = time.monotonic() + 0.2, 0.0005
     while not (ends := is_ending(pid)) and time.monotonic() < until:
         time.sleep(pause)

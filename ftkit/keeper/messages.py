@@ -1,9 +1,9 @@
-"""What a trainer's ranks and their keeper say to each other.
+"""The messages between a replica group's ranks and their keeper (the group's sidecar process).
 
-Group rank 0 starts the keeper and writes one `StartRequest` to its standard input; the keeper answers with
-one `StartReply` on its standard output. From then on each rank has a connection (`transport.net`) on which
-both send the messages below as JSON, tagged by type. Most are the core's own events and effects
-(`ftkit.core.events`).
+Group rank 0 starts the keeper and writes one `StartRequest` to its standard input. The keeper answers with
+one `StartReply` on its standard output. After that, each rank has a connection (`transport.net`) on which
+both sides send the messages below as JSON, tagged by type. Most messages are events and effects of the
+protocol state machine (`ftkit.core.events`).
 """
 
 from __future__ import annotations
@@ -20,58 +20,58 @@ from ftkit.core.model import Quorum, Run
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class StartRequest:
-    """Everything a keeper needs to know. On standard input, not as arguments: it holds secrets."""
+    """A keeper's startup configuration. It is sent on standard input because it contains secrets."""
 
     settings: Settings
     incarnation: str
     secret: str = dataclasses.field(repr=False)
-    """The ranks and the keeper prove to each other that they know it (`transport.net`)."""
+    """The shared secret with which the ranks and the keeper authenticate each other (`transport.net`)."""
     port: int = 0
-    """Where to listen; 0: any free port."""
+    """The port to listen on, or 0 for any free port."""
     progress_file: str = ""
-    """Path of the shared memory in which the ranks note their progress; empty: there is none."""
+    """The path of the shared memory in which the ranks record their progress, or "" if there is none."""
     parent: int
-    """Pid of the trainer that started the keeper."""
+    """The pid of the trainer that started the keeper."""
     launch: tuple[str, str] = ("", "")
-    """The pipe that `ftkit launch` reads news from, and its name for this group (`news.py`)."""
+    """The status pipe of `ftkit launch`, and the launcher's name for this group (see `news.py`)."""
     takeover: bool = False
-    """The group's last keeper has died: its ranks are members already, and connect again."""
+    """Whether this keeper replaces a dead one, in which case the group is already a member."""
 
 
 class StartReply(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The port on which the keeper listens, or why it has ended."""
+    """The port on which the keeper listens, or the error that prevented it from starting."""
 
     port: int = 0
     error: str = ""
     kind: str = ""
-    """Name of the error's class in `ftkit.errors`."""
+    """The name of the error's class in `ftkit.errors`."""
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
-    """Rank to keeper, first: who I am. The group joins the job when all its ranks have said it."""
+    """A rank's first message to its keeper. The group joins the job once all of its ranks have sent it."""
 
     rank: int
     pid: int
     pids: str = ""
-    """Among which processes its pid is counted; see `pid_space`."""
+    """The pid namespace in which `pid` is valid (see `pid_space`)."""
     host: str
     transport: str
-    """Address of this rank's transport."""
+    """The address of this rank's state transfer server."""
     rendezvous: str = ""
-    """host:port of the rendezvous store (rank 0 only)."""
+    """The host:port of the rendezvous store (rank 0 only)."""
     fingerprint: str = ""
     layout: tuple[str, ...] = ()
-    """`name shape dtype` per tensor of the model (rank 0 only), so that a difference can be named."""
+    """One `name shape dtype` line per model tensor (rank 0 only), used to explain a mismatch."""
     cut: str = ""
-    """Digest of this rank's part of the model; empty where all groups must divide it alike."""
+    """A digest of this rank's sharding layout, or "" if all groups must shard the model identically."""
     user_data: dict[str, str] = {}
     trains_locally: bool = False
     """Whether the manager's steps are rounds of local training."""
     running: Quorum | None = None
-    """The last quorum that the keeper before this one offered to the rank."""
+    """The last quorum that the previous keeper offered to the rank."""
     run: Run = Run()
     may_be_left_out: bool = False
-    """Whether the script can leave this training out, where the others are in a later one."""
+    """Whether the script can skip this training run if its peers are already in a later one."""
     planned_replicas: int = 0
     """The size of the job that an earlier keeper has reported to the rank, or 0."""
 
@@ -86,35 +86,35 @@ class Size(msgspec.Struct, frozen=True, tag="size"):
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
-    """Keeper to rank: the group is a member of the job."""
+    """The keeper's notice to a rank that the group has become a member of the job."""
 
     job_token: str
-    """Secret shared by the job's members; authenticates the transports."""
+    """The secret shared by the job's members, which authenticates state transfers."""
     progress_file: str = ""
-    """As in `StartRequest`; empty on another host."""
+    """The path of the shared progress memory, or "" if the rank is on another host."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag="heartbeat"):
-    """Keeper to rank, twice a second. A rank replaces a keeper that sends none for some seconds."""
+    """The keeper's message to each rank, twice a second. A keeper that is silent for seconds is replaced."""
 
     etcd_age_s: float | None
-    """Seconds for which etcd's state has been unknown to the keeper; None: it never was known.
+    """The age in seconds of the keeper's view of etcd, or None if it never had a current view.
 
-    After `outage_grace` the rank stops committing (I3).
+    The rank stops committing steps when the age exceeds `outage_grace` (I3).
     """
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True, tag="refused"):
-    """Keeper to rank: the group cannot take part; `error` is the name of a class in `ftkit.errors`."""
+    """The keeper's notice that the group cannot take part. `error` names a class in `ftkit.errors`."""
 
     error: str
     message: str
     user_data: dict[str, str] = {}
-    """Of a member that has overtaken this one."""
+    """The user data of a member that is already in a later training run, if the error is `Overtaken`."""
 
 
 class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
-    """Keeper to rank: etcd has the group's goodbye; the keeper ends."""
+    """The keeper's notice to a rank that the group's exit is recorded in etcd and the keeper is exiting."""
 
 
 ToKeeper: TypeAlias = Hello | Size | RankEvent

@@ -1,7 +1,7 @@
-"""Tell `ftkit launch`, where it has started this replica group, how the group is doing.
+"""Send a replica group's status to `ftkit launch`, if the launcher started the group.
 
-Each piece of news is one line of JSON in a named pipe that launch reads. Nothing depends on it: without a
-launch, or when launch does not read any more, the news is lost.
+Each status message is one line of JSON in a named pipe that the launcher reads. Training does not depend on
+these messages, and they are dropped if there is no launcher or it has stopped reading.
 """
 
 from __future__ import annotations
@@ -14,49 +14,49 @@ import msgspec
 
 _MOST_NAMES = 8
 _LONGEST = 1000
-"""Characters of a reason. The system keeps lines of several writers apart only up to 4,096 bytes."""
+"""The maximum characters in a reason. Concurrent pipe writes are atomic only up to 4,096 bytes."""
 
 
 class Waits(msgspec.Struct, frozen=True, tag="waits"):
-    """The group cannot train now."""
+    """The message that the group is waiting and cannot train."""
 
     group: str
     why: str
-    """Empty: the job has refused it, and it waits for nothing."""
+    """The reason for the wait. It is empty if the job refused the group, which then no longer waits."""
 
 
 class Formed(msgspec.Struct, frozen=True, tag="formed"):
-    """The group is in a new quorum."""
+    """The message that the group is in a new quorum. `epoch` is the quorum's id."""
 
     group: str
     epoch: int
     num_members: int
     members: tuple[str, ...]
-    """The first of them."""
+    """The names of the first few members."""
 
 
 class Trains(msgspec.Struct, frozen=True, tag="trains"):
-    """The group has committed its first step in a quorum."""
+    """The message that the group has committed its first step in a quorum."""
 
     group: str
     step: int
     unit: str = "step"
-    """What such a step is to the user: a `round` with local training."""
+    """The word that is shown for a step. It is `round` in local training."""
 
 
 class Ends(msgspec.Struct, frozen=True, tag="ends"):
-    """The group has ended, in order or not, after so many steps."""
+    """The message that the group has exited, gracefully or not, at the given step."""
 
     group: str
     step: int
     finished: bool = False
-    """Whether it has told that training has come to its own end; one group does."""
+    """Whether the group declared training complete. Only one group does so."""
     asked: bool = False
-    """Whether it was asked to leave, by a signal or an operator."""
+    """Whether a signal or an operator asked the group to leave."""
 
 
 class EtcdAnswers(msgspec.Struct, frozen=True, tag="etcd"):
-    """Whether etcd can be used; `trouble` says why not."""
+    """The result of probing etcd. `trouble` holds the error, or is empty if etcd is usable."""
 
     trouble: str = ""
 
@@ -65,33 +65,33 @@ News: TypeAlias = Waits | Formed | Trains | Ends | EtcdAnswers
 
 
 class Herald:
-    """Tells launch, by the name under which launch knows the group."""
+    """The sender of status messages for one group, under the name that the launcher gave it."""
 
     def __init__(self, pipe: str, group: str) -> None:
-        """`pipe` is empty where no launch has started the group."""
+        """Create a sender. `pipe` is empty if the group was not started by a launcher."""
         self._pipe = pipe
         self._group = group
         self.unit = "step"
-        """What a step of the manager is to the user."""
+        """The word that is shown for one step of the manager."""
 
     def waits(self, why: str) -> None:
-        """Say what the group waits for."""
+        """Report what the group is waiting for."""
         self.tell(Waits(self._group, why[:_LONGEST]))
 
     def formed(self, quorum_id: int, members: tuple[str, ...]) -> None:
-        """Say who is in the new quorum."""
+        """Report a new quorum and its members."""
         self.tell(Formed(self._group, quorum_id, len(members), members[:_MOST_NAMES]))
 
     def trains(self, step: int) -> None:
-        """Say that the group trains in a new quorum."""
+        """Report that the group has committed a step in a new quorum."""
         self.tell(Trains(self._group, step, self.unit))
 
     def ends(self, step: int, *, finished: bool, asked: bool) -> None:
-        """Say how far the group has come."""
+        """Report that the group is exiting, and its last step."""
         self.tell(Ends(self._group, max(0, step), finished, asked))
 
     def tell(self, news: News) -> None:
-        """Write a line, unless nobody reads or the pipe is full."""
+        """Write a message to the pipe. Drop it if the pipe has no reader or is full."""
         if not self._pipe:
             return
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Read from /proc how a process of this machine is doing. Linux only."""
+"""Read the state of local processes from /proc. This module works only on Linux."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import socket
 from pathlib import Path
 
 _PF_EXITING = 0x4
-"""The kernel's flag of a thread that has begun to end, and will not run its program again."""
+"""The kernel flag of a thread that is exiting and will not run user code again."""
 
 
 def pid_space() -> str:
-    """Name the processes of which this one knows the pids: those of its machine, or of its container.
+    """Return an identifier of this process's pid namespace, which is unique per machine and container.
 
-    The name of the host does not tell: containers may share it, and so may machines.
+    The host name is not sufficient, because containers and even machines can share one.
     """
     try:
         kernel = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -25,7 +25,7 @@ def pid_space() -> str:
 
 
 def _stat(folder: Path | str) -> list[str]:
-    """Return the fields of a process or thread from the third (the state) on; empty when it is gone."""
+    """Return the `stat` fields of a process or thread from the state onward, or [] if it is gone."""
     try:
         return Path(folder, "stat").read_text().rpartition(")")[2].split()
     except OSError:
@@ -33,7 +33,7 @@ def _stat(folder: Path | str) -> list[str]:
 
 
 def is_ending(pid: int) -> bool:
-    """Say whether no thread of this process will ever run its program again."""
+    """Return True if every thread of this process is exiting or has exited."""
     try:
         stats = [_stat(thread) for thread in Path(f"/proc/{pid}/task").iterdir()]
     except OSError:
@@ -42,18 +42,18 @@ def is_ending(pid: int) -> bool:
 
 
 def process_state(pid: int) -> str:
-    """Return the state letter of a process; empty when it is gone."""
+    """Return the state letter of a process, or "" if the process is gone."""
     return "".join(_stat(f"/proc/{pid}")[:1])
 
 
 def parent_of(pid: int) -> int | None:
-    """Return the process that has started it, or adopted it; None when it is gone."""
+    """Return the pid of a process's current parent, or None if the process is gone."""
     fields = _stat(f"/proc/{pid}")
     return int(fields[1]) if fields else None
 
 
 def exit_status(pid: int) -> str:
-    """Say how a process ended, or is ending, as far as its parent has left anything to read."""
+    """Describe the exit status of a process. Return "ended" if it is unavailable, as after reaping."""
     fields = _stat(f"/proc/{pid}")
     if len(fields) <= 49 or not (fields[0] in ("Z", "X") or int(fields[6]) & _PF_EXITING):
         return "ended"

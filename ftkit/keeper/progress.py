@@ -1,9 +1,9 @@
-"""The shared memory in which each rank notes its step and phase, and from which its keeper reads them.
+"""The shared memory in which each rank records its step and phase for its keeper to read.
 
-It belongs to rank 0, has one slot per rank, and is there until the last process that has mapped it ends. A
-rank writes with a single `struct.pack_into`, which takes a microsecond, so that it can note each phase of
-each step. Times are CLOCK_MONOTONIC, which all processes of a machine share. The slot also holds a mutex that
-tells the keeper when the rank's process ends (`robust_mutex.py`).
+Rank 0 creates the memory, which has one slot per rank and exists until the last process that mapped it exits.
+A write is a single `struct.pack_into` and takes about a microsecond, so a rank can record every phase of
+every step. Times use CLOCK_MONOTONIC, which all processes on a machine share. Each slot also holds a mutex
+through which the keeper detects the rank's exit (`robust_mutex.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 _SLOT = 192
 _RECORD = struct.Struct("<QqqiidqddqqqqQ")
-"""The fields of `RankProgress`, with `mark` once more at the end: unequal while it is being written."""
+"""The fields of `RankProgress`, followed by a copy of `mark`. The two marks differ during a write."""
 _MUTEX_AT = _SLOT - SIZE
 
 
@@ -34,7 +34,7 @@ class StepPhase(enum.IntEnum):
 
     STARTING = 0
     WAITING = 1
-    """For a quorum."""
+    """The thread is waiting for a quorum."""
     CONFIGURING = 2
     HEALING = 3
     COMPUTE = 4
@@ -43,50 +43,50 @@ class StepPhase(enum.IntEnum):
 
 
 class RankProgress(msgspec.Struct):
-    """What one rank has noted."""
+    """The progress that one rank has recorded."""
 
     mark: int = 0
-    """Counts the notes; 0: the rank has not written yet."""
+    """The number of writes so far. It is 0 if the rank has not written yet."""
     version: Version = Version(0, 0)
     phase: StepPhase = StepPhase.STARTING
     pending: int = 0
-    """Collectives that wait for peers."""
+    """The number of collectives that are waiting for peers."""
     since: float = 0.0
-    """When the phase began, or something else has last shown that the rank goes on."""
+    """The time at which the phase began, or of the latest other sign of progress."""
     inner_steps: int = 0
-    """Steps of the script's own optimizer with local training, whose rounds are the manager's steps."""
+    """The steps of the script's own optimizer in local training, where the manager's steps are rounds."""
     compute_s: float = 0.0
-    """In all committed steps, as `wait_s`."""
+    """The total compute time of all committed steps. `wait_s` is their total waiting time."""
     wait_s: float = 0.0
     bytes_healed: int = 0
     committed: int = 0
     drifted: int = 0
-    """How often it healed because its state differed from the others'."""
+    """The number of times that the rank was healed because its state had diverged from its peers."""
     drifted_at: int = 0
-    """The last step at which it did."""
+    """The step at which the state last diverged."""
 
 
 def make_progress_memory(num_ranks: int) -> int:
-    """Return a descriptor of new memory; other processes find it by `progress_path` while that is open."""
+    """Create the shared memory and return its descriptor. Keep it open so that `progress_path` works."""
     descriptor = make_memory("ftkit-progress")
-    # Reserve the space now: SIGBUS would kill a rank that writes when there is none left.
+    # Reserve the space now. Otherwise a rank would die from SIGBUS if it wrote when none was left.
     os.posix_fallocate(descriptor, 0, num_ranks * _SLOT)
     memory = mmap.mmap(descriptor, 0)
     try:
         for rank in range(num_ranks):
             RobustMutex(memory, rank * _SLOT + _MUTEX_AT).make()
     except (OSError, AttributeError) as error:
-        logger.info("the ends of processes will be noticed by their pidfds only: %s", error)
+        logger.info("process exits will be detected only by pidfds, which is slower: %s", error)
     return descriptor
 
 
 def progress_path(descriptor: int) -> str:
-    """Return where other processes of this machine can open the memory."""
+    """Return the path at which other processes on this machine can open the memory."""
     return f"/proc/{os.getpid()}/fd/{descriptor}"
 
 
 class _Slots:
-    """The mapped memory."""
+    """A mapping of the shared progress memory."""
 
     def __init__(self, path: str) -> None:
         try:
@@ -96,17 +96,17 @@ class _Slots:
         self.memory = mmap.mmap(self._descriptor, 0)
 
     def mutex(self, rank: int) -> RobustMutex:
-        """Return the mutex that this rank holds while it lives, in a mapping that `close` leaves open."""
+        """Return the mutex that a rank holds while it is alive, in a mapping that `close` leaves open."""
         return RobustMutex(mmap.mmap(self._descriptor, 0), rank * _SLOT + _MUTEX_AT)
 
     def close(self) -> None:
-        """Unmap it."""
+        """Unmap the memory and close its descriptor."""
         self.memory.close()
         os.close(self._descriptor)
 
 
 class ProgressWriter(_Slots):
-    """Writes one rank's slot, in the trainer. Not thread-safe."""
+    """The trainer's writer for one rank's slot. This class is not thread-safe."""
 
     def __init__(self, path: str, rank: int) -> None:
         super().__init__(path)
@@ -116,20 +116,20 @@ class ProgressWriter(_Slots):
         try:
             self.mutex(rank).hold()
         except (OSError, AttributeError) as error:
-            logger.info("the end of this process will be noticed by its pidfd only: %s", error)
+            logger.info("the exit of this process will be detected only by its pidfd: %s", error)
 
     def write(self, progress: RankProgress) -> None:
-        """Note where the rank is, and count that."""
+        """Increment `progress.mark` and write the progress to the rank's slot."""
         progress.mark += 1
         mark, version, *rest = msgspec.structs.astuple(progress)
         _RECORD.pack_into(self.memory, self._at, mark, *version, *rest, mark)
 
 
 class ProgressReader(_Slots):
-    """Reads all slots, in the keeper."""
+    """The keeper's reader for all slots."""
 
     def read(self, rank: int) -> RankProgress:
-        """Return a rank's slot; one that is being written at this moment is read again."""
+        """Return a rank's progress. Retry the read if the slot is being written concurrently."""
         for _ in range(100):
             mark, quorum, step, phase, *rest, last = _RECORD.unpack_from(self.memory, rank * _SLOT)
             if mark == last:

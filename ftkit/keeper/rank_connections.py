@@ -1,6 +1,6 @@
-"""Listen for the group's ranks.
+"""Accept connections from the ranks of a replica group.
 
-Who may connect is decided in `transport/net.py`, what a message means in `keeper.py`.
+`transport/net.py` authenticates the connections, and `keeper.py` handles their messages.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def listen_for_ranks(
     heard: Callable[[Peer, msg.ToKeeper], None],
     left: Callable[[Peer, str], None],
 ) -> Server:
-    """Listen; from a thread of its own `heard` gets what ranks say, and `left` why a connection has ended."""
+    """Start a server whose thread passes messages to `heard` and reasons for disconnects to `left`."""
     deadline = time.monotonic() + (_PORT_S if port else 0.0)
 
     def decode(peer: Peer, body: bytes) -> None:
@@ -36,7 +36,7 @@ def listen_for_ranks(
         try:
             server = Server(secret.encode(), host, port, heard=decode, left=left, lost_s=10)
         except OSError as error:
-            # Since the last keeper died, its port may have become that of an outgoing connection.
+            # Since the previous keeper died, an outgoing connection may have temporarily taken its port.
             if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
                 where = f"{host}:{port}"
                 raise KeeperError(f"the keeper cannot listen on {where}: {error.strerror}") from None
@@ -47,5 +47,5 @@ def listen_for_ranks(
 
 
 def tell(rank: Peer, message: msg.ToRank | msg.Size) -> None:
-    """Send a rank a message soon; never waits."""
+    """Queue a message for a rank without blocking."""
     rank.send(msgspec.json.encode(message))

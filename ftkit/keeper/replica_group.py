@@ -1,7 +1,7 @@
-"""Make one event for the core of what the ranks of a replica group say, each for itself.
+"""Merge the messages of a replica group's ranks into single events for the protocol state machine.
 
-The group wants a quorum when all its ranks do, and leaves when all do; one rank is enough for it to fail or
-to die. Pure: no sockets, no clock.
+The group requests a quorum when all of its ranks do, and leaves when all of them leave. A failure or death of
+one rank applies to the whole group. This module uses no sockets and no clock.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from ftkit.keeper import messages as msg
 
 
 class ReplicaGroup:
-    """The ranks of one replica group, by rank: who has connected, and what each has said last."""
+    """The ranks of one replica group: which ranks have connected, and the latest messages from each."""
 
     def __init__(self, size: int, replica_id: str, incarnation: str) -> None:
         self.size = size
@@ -23,16 +23,16 @@ class ReplicaGroup:
         self.hellos: dict[int, msg.Hello] = {}
         self.goodbyes: dict[int, ev.Goodbye] = {}
         self.deserted = False
-        """One rank has left unplanned and the others have not: they cannot commit a step without it."""
+        """Whether one rank left unplanned while others remain. They cannot commit a step without it."""
         self._wants: dict[int, ev.Want] = {}
         self._entered: dict[int, ev.Entered] = {}
         self._urgent: list[ev.Event] = []
-        """`Failed` and `Leaving` of single ranks, which `news` has yet to return."""
+        """The `Failed` and `Leaving` events of individual ranks that `news` has not returned yet."""
         self._merged: list[ev.Event] = []
-        """What `news` has merged last, so that it returns it once."""
+        """The events that `news` merged last time, kept so that each is returned only once."""
 
     def joined(self, hello: msg.Hello) -> str | None:
-        """Add a rank that has connected; return why not, if it cannot be one of ours."""
+        """Add a rank that has connected. Return an error message if the rank is invalid or a duplicate."""
         if not 0 <= hello.rank < self.size:
             return f"rank {hello.rank} is outside the group's {self.size} ranks (group_world_size)"
         if hello.rank in self.hellos:
@@ -42,20 +42,20 @@ class ReplicaGroup:
 
     @property
     def complete(self) -> bool:
-        """Say whether all ranks have said hello."""
+        """Whether all ranks have sent `Hello`."""
         return len(self.hellos) == self.size
 
     def missing(self) -> list[int]:
-        """Return the ranks that have not said hello."""
+        """Return the ranks that have not sent `Hello`."""
         return [r for r in range(self.size) if r not in self.hellos]
 
     def cut(self) -> str:
-        """Return a digest of how the ranks divide the model; empty where all groups must do it alike."""
+        """Return a digest of the group's sharding layout, or "" if all groups must shard identically."""
         parts = [self.hellos[rank].cut for rank in range(self.size)]
         return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32] if all(parts) else ""
 
     def ready(self) -> ev.Ready:
-        """Return the core's first event, when all ranks have connected."""
+        """Return the state machine's first event. Call this method after all ranks have connected."""
         first = self.hellos[0]
         record = Record(
             replica_id=self._replica_id,
@@ -74,7 +74,7 @@ class ReplicaGroup:
         return ev.Ready(record=record, running=running, run=first.run)
 
     def hear(self, rank: int, message: ev.Want | ev.Entered | ev.Failed | ev.Leaving) -> None:
-        """Note what a rank says; `news` returns what follows for the group."""
+        """Record a rank's message. `news` returns the resulting events for the group."""
         if isinstance(message, ev.Want):
             self._wants[rank] = message
         elif isinstance(message, ev.Entered):
@@ -83,7 +83,7 @@ class ReplicaGroup:
             self._urgent.append(message)
 
     def news(self) -> list[ev.Event]:
-        """Return the events that follow from what was heard since the last call; none before all connect."""
+        """Return the group's new events since the last call, or [] until all ranks have connected."""
         if not self.complete:
             return []
         urgent, self._urgent = self._urgent, []
@@ -92,7 +92,7 @@ class ReplicaGroup:
         return [*urgent, *(event for event in self._merged if event not in before)]
 
     def _merged_entered(self) -> ev.Entered | None:
-        """Return the quorum that all ranks are in, with a version once all have committed a step there."""
+        """Return the quorum that all ranks are in, with a version once all of them have committed a step."""
         said = list(self._entered.values())
         if len(said) < self.size or len({e.quorum_id for e in said}) > 1:
             return None
@@ -100,7 +100,7 @@ class ReplicaGroup:
         return ev.Entered(said[0].quorum_id, min(versions) if len(versions) == self.size else None)
 
     def _merged_want(self) -> ev.Want | None:
-        """Return what the group asks for, when all ranks have asked for the next quorum."""
+        """Return the group's request for the next quorum, or None until all ranks have requested one."""
         wants = [self._wants[r] for r in sorted(self._wants)]
         if len(wants) < self.size:
             return None
@@ -118,16 +118,16 @@ class ReplicaGroup:
 
     @property
     def asks(self) -> bool:
-        """Say whether a rank waits for a quorum."""
+        """Whether any rank is waiting for a quorum."""
         return bool(self._wants)
 
     def offered(self) -> None:
-        """Note that a quorum was offered to all ranks: if all have asked for one, this is it."""
+        """Record that a quorum was offered. It satisfies the request only if all ranks have requested one."""
         if len(self._wants) == self.size:
             self._wants.clear()
 
     def goodbye(self) -> ev.Goodbye | None:
-        """Return the group's goodbye, when all its ranks have said theirs, or the group is `deserted`."""
+        """Return the group's `Goodbye` once all ranks have sent theirs or the group is `deserted`."""
         if not self.goodbyes or (len(self.goodbyes) < self.size and not self.deserted):
             return None
         said = [self.goodbyes[r] for r in sorted(self.goodbyes)]

@@ -1,10 +1,11 @@
-"""A mutex in shared memory whose waiter wakes in the instant in which its holder's process begins to end.
+"""A mutex in shared memory that wakes its waiter as soon as the holder's process starts to exit.
 
-That is a robust, process-shared mutex of POSIX threads. When a process is killed, the kernel lets go of its
-robust mutexes first; then it frees the memory, and only after that it closes the sockets and makes the pidfd
-readable: measured 0.1 ms against 15 to 35 ms for a small trainer, and the more memory, the longer.
+This is a robust, process-shared POSIX mutex. When a process is killed, the kernel releases its robust mutexes
+first. It then frees the memory, and only afterwards closes the sockets and makes the pidfd readable. For a
+small trainer, the mutex was measured at 0.1 ms and the pidfd at 15 to 35 ms, and the gap grows with the
+memory size.
 
-It is a hint, not a proof: the mutex belongs to a thread, and a thread may end alone.
+A released mutex is only a hint, because it belongs to one thread and that thread may exit on its own.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ import mmap
 import time
 
 SIZE = 64
-"""Bytes that a mutex takes; the C library's own are 40 or 48."""
+"""The bytes reserved for a mutex. The C library's mutexes take 40 or 48 bytes."""
 _SHARED = _ROBUST = 1
 _C = ctypes.CDLL(None)
 _KEPT: list[mmap.mmap] = []
-"""Mappings with a mutex that this process holds: the kernel follows its address when the thread ends."""
+"""The mappings whose mutex this process holds. The kernel accesses them when the holding thread exits."""
 
 
 class _Time(ctypes.Structure):
@@ -27,9 +28,9 @@ class _Time(ctypes.Structure):
 
 
 class RobustMutex:
-    """The mutex at `at` in `memory`, which must stay mapped as long as this object is in use.
+    """The mutex at offset `at` in `memory`, which must stay mapped while this object is in use.
 
-    Each method raises OSError, or AttributeError, where the C library has no such mutexes.
+    Each method raises OSError or AttributeError if the C library does not support robust mutexes.
     """
 
     def __init__(self, memory: mmap.mmap, at: int) -> None:
@@ -37,7 +38,7 @@ class RobustMutex:
         self._here = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(memory, at)))
 
     def make(self) -> None:
-        """Initialise it, once, before any process uses it."""
+        """Initialize the mutex. Call this method once, before any process uses the mutex."""
         attributes = ctypes.create_string_buffer(SIZE)
         _check(_C.pthread_mutexattr_init(attributes))
         _check(_C.pthread_mutexattr_setpshared(attributes, _SHARED))
@@ -45,14 +46,14 @@ class RobustMutex:
         _check(_C.pthread_mutex_init(self._here, attributes))
 
     def hold(self) -> None:
-        """Hold it until this process ends; the mapping is kept for as long."""
+        """Lock the mutex and keep it, and its mapping, until this process exits."""
         self._lock(1.0)
         _KEPT.append(self._memory)
 
     def wait(self, timeout: float) -> bool:
-        """Wait for the end of its holder, for at most `timeout` seconds, and say whether it has come.
+        """Wait up to `timeout` seconds for the holder to exit, and return True if it did.
 
-        The GIL is released meanwhile. Where nobody holds it, the time is slept away.
+        The GIL is released during the wait. If the mutex has no holder, the method sleeps for `timeout`.
         """
         try:
             has_ended = self._lock(timeout)
@@ -64,8 +65,8 @@ class RobustMutex:
         return has_ended
 
     def _lock(self, timeout: float) -> bool:
-        """Lock it, and say whether its last holder ended while it held it; raise TimeoutError if it lives."""
-        until = time.time() + timeout  # the function takes CLOCK_REALTIME
+        """Lock the mutex and return True if its last holder died. Raise TimeoutError if it is still held."""
+        until = time.time() + timeout  # pthread_mutex_timedlock() uses CLOCK_REALTIME.
         when = _Time(int(until), int(until % 1 * 1_000_000_000))
         code = _C.pthread_mutex_timedlock(self._here, ctypes.byref(when))
         _check(_C.pthread_mutex_consistent(self._here) if code == errno.EOWNERDEAD else code)

@@ -1,7 +1,7 @@
-"""What is published as `stats/<replica_id>`, and when: steps per second, seconds per step, who is behind.
+"""Compute and schedule the metrics under `stats/<replica_id>`: step rate, step times and lagging ranks.
 
-Every `stats_interval`, and at once when there is news that nobody should have to wait for. `ftkit status` and
-the dashboard show them; no member reads them. Pure: progress and times go in.
+The metrics are published every `stats_interval` seconds, and immediately after an important change. `ftkit
+status` and the dashboard display them, and no member reads them. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from ftkit.etcd.keys import Stats
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 FOLLOW_UP_S = 2.0
-"""After news the figures are published again so soon: only then do they tell how fast it goes."""
+"""The seconds after an important change until the next publication, which shows the new step rate."""
 BEHIND_S = 2.0
-"""A rank is behind when others of its group have been waiting for it for so long."""
+"""The seconds that the other ranks of a group must wait for a rank before it is reported as lagging."""
 
 
 def derive(
@@ -26,7 +26,7 @@ def derive(
     after: RankProgress,
     behind: str = "",
 ) -> Stats:
-    """Compute what to publish from two readings of rank 0's progress, `passed_s` apart."""
+    """Compute the metrics from two readings of rank 0's progress, taken `passed_s` seconds apart."""
     steps = max(0, after.committed - before.committed)
     inner = max(0, after.inner_steps - before.inner_steps)
     return Stats(
@@ -50,12 +50,12 @@ def derive(
 
 
 def describe_behind(ranks: Sequence[RankProgress | None], stopped: Set[int], now: float) -> str:
-    """Name the ranks of a group for which its others wait, with what they do; "" when there are none.
+    """Describe the ranks that the rest of the group is waiting for, or return "" if there are none.
 
-    The ranks of a group go from phase to phase together. Ranks on other machines are not known here.
+    The ranks of a group move through the phases together. Ranks on other machines are not visible here.
     """
     if stopped:
-        return f"rank {', '.join(map(str, sorted(stopped)))} stands still (SIGSTOP, or a debugger)"
+        return f"rank {', '.join(map(str, sorted(stopped)))} is suspended (SIGSTOP or a debugger)"
     known = {rank: p for rank, p in enumerate(ranks) if p is not None and p.mark}
     furthest = max((_place(p) for p in known.values()), default=None)
     late = [rank for rank, p in known.items() if _place(p) != furthest]
@@ -70,12 +70,12 @@ def describe_behind(ranks: Sequence[RankProgress | None], stopped: Set[int], now
 
 
 def _place(progress: RankProgress) -> tuple[int, bool]:
-    """Say how far a rank is: which step it works on, and whether it waits for the others to end it."""
+    """Return a rank's position: its step, and whether it is waiting for the other ranks to finish it."""
     return progress.version.step, progress.phase is StepPhase.VOTING
 
 
 class StatsSchedule:
-    """Says when to publish, and remembers what was published last."""
+    """The schedule for publishing metrics, together with the last published reading."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
@@ -84,9 +84,10 @@ class StatsSchedule:
         self._news: object = None
 
     def due(self, progress: RankProgress, news: object, now: float) -> tuple[RankProgress, float] | None:
-        """If it is time, return what rank 0 had noted the last time, and how many seconds ago that was.
+        """Return rank 0's previous reading and its age in seconds if a publication is due, otherwise None.
 
-        It is at once when `news` is not what it was, or the rank was healed or has committed its first step.
+        A publication is due immediately if `news` has changed, or if the rank has healed or committed its
+        first step.
         """
         news = (news, progress.bytes_healed, progress.committed > 0)
         if news != self._news:

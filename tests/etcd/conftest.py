@@ -1,4 +1,4 @@
-"""Servers of etcd as the tests need them: one of a cluster, one with users."""
+"""Helpers for the etcd tests: finding a client's cluster member, and a server with authentication."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ftkit.etcd.embedded import EtcdCluster, EtcdServer, find_etcd
 
 
 def server_of(etcd: Etcd, cluster: EtcdCluster) -> EtcdServer:
-    """Return the server that a connection leads to."""
+    """Return the server to which a client is connected."""
     answer = etcd.channel.call(lambda c: c.maintenancestub.Status, rpc.StatusRequest(), idempotent=True)
     members = [s.member_id for s in etcd.status()]
     return cluster.servers[members.index(answer.header.member_id)]

@@ -1,4 +1,4 @@
-"""The adapter against real servers: values, transactions, leases, credentials, certificates, failover."""
+"""Tests of the etcd client against real servers: values, transactions, leases, auth, TLS and failover."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_transaction_takes_the_branch_that_its_conditions_allow(etcd: Etcd, jo
 
 
 def test_only_one_of_many_proposers_wins(etcd: Etcd, job: str):
-    """I2 rests on this compare alone."""
+    """I2 depends only on this compare-and-swap."""
     key, wins = f"/{job}/epoch", []
 
     def propose(i: int) -> None:
@@ -73,7 +73,7 @@ def test_only_one_of_many_proposers_wins(etcd: Etcd, job: str):
     assert [b"%d" % i for i in wins] == [kv.value]
 
 
-def test_a_lease_binds_keys_and_its_loss_is_said(etcd: Etcd, job: str):
+def test_keys_expire_with_their_lease_and_a_lost_lease_raises(etcd: Etcd, job: str):
     lease = etcd.grant(5)
     etcd.put(f"/{job}/k", b"", lease)
     assert etcd.keep_alive(lease) == 5
@@ -99,7 +99,7 @@ def test_ten_thousand_members_can_be_listed(etcd: Etcd, job: str):
     etcd.delete_prefix(f"/{job}/")
 
 
-def test_status_tells_of_each_server_also_of_one_that_is_away(etcd_url: str):
+def test_status_reports_every_server_including_unreachable_ones(etcd_url: str):
     away = f"http://127.0.0.1:{free_ports(1)[0]}"
     with Etcd(EtcdSettings(endpoints=(etcd_url, away), timeout_s=0.5)) as etcd:
         up, down = etcd.status()
@@ -109,7 +109,7 @@ def test_status_tells_of_each_server_also_of_one_that_is_away(etcd_url: str):
     assert away in down.error
 
 
-def test_nobody_there_is_an_error_that_names_the_endpoint():
+def test_an_unreachable_etcd_raises_an_error_that_names_the_endpoint():
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     with Etcd(EtcdSettings(endpoints=(url,), timeout_s=0.3)) as etcd:
         with pytest.raises(EtcdUnavailable, match=url):
@@ -118,7 +118,7 @@ def test_nobody_there_is_an_error_that_names_the_endpoint():
             etcd.txn([], [Put("/x", b"")])
 
 
-def test_a_closed_connection_refuses_and_frees_who_waits(etcd_url: str):
+def test_a_closed_client_refuses_requests(etcd_url: str):
     etcd = Etcd(EtcdSettings(endpoints=(etcd_url,)))
     etcd.get("/x")
     etcd.close()
@@ -126,12 +126,12 @@ def test_a_closed_connection_refuses_and_frees_who_waits(etcd_url: str):
         etcd.get("/x")
 
 
-def test_a_password_is_in_no_message():
+def test_the_password_is_not_in_the_repr_of_the_settings():
     settings = EtcdSettings(endpoints=("http://h",), user="u", password="secret")
     assert "secret" not in repr(settings)
 
 
-def test_ends_of_prefixes():
+def test_prefix_end_increments_the_last_character():
     assert prefix_end("/a/") == "/a0"
 
 
@@ -143,7 +143,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 @pytest.mark.slow
 class TestFailover:
-    """Three servers; some of them die or freeze."""
+    """Tests with a cluster of three servers, some of which are killed or suspended."""
 
     @pytest.mark.parametrize("how", ["kill", "freeze"])
     @pytest.mark.timing
@@ -164,12 +164,12 @@ class TestFailover:
             kv = etcd.get(f"/{job}/k")
             assert kv is not None
             assert kv.value == b"1"
-            # If it was the leader, an election comes on top.
+            # Losing the leader adds the time for an election.
             assert took < limit(9.0 if leads else 5.0)
             if how == "freeze":
                 lost.thaw()
 
-    def test_all_keep_working_after_all_servers_have_taken_turns(self, cluster: EtcdCluster, job: str):
+    def test_the_client_survives_repeated_server_restarts(self, cluster: EtcdCluster, job: str):
         for server in cluster.servers:
             if server.process is None:
                 server.start()
@@ -185,47 +185,47 @@ class TestFailover:
 
 @pytest.mark.slow
 class TestCredentials:
-    """etcd with users, whose tokens run out after a second."""
+    """Tests with an etcd that requires authentication and whose tokens expire after a second."""
 
     def settings(self, auth_server: EtcdServer, user: str = "me", password: str = "pw") -> EtcdSettings:
         return EtcdSettings(endpoints=(auth_server.url,), user=user, password=password)
 
     def test_a_token_that_has_run_out_is_renewed(self, auth_server: EtcdServer):
-        """Simple tokens live five minutes by default; training lives longer."""
+        """Simple tokens expire after five minutes by default, and training runs longer than that."""
         with Etcd(self.settings(auth_server)) as etcd:
             etcd.put("/ftkit/x", b"1")
             token = etcd.channel._token
             deadline = time.monotonic() + 10
             while etcd.channel._token == token:
                 assert time.monotonic() < deadline
-                threading.Event().wait(1.2)  # a request would renew the token's life
+                threading.Event().wait(1.2)  # Stay idle, because a request would extend the token's lifetime.
                 assert etcd.txn([], [Put("/ftkit/x", b"2")]).succeeded
 
-    def test_a_wrong_password_is_said(self, auth_server: EtcdServer):
+    def test_a_wrong_password_is_reported(self, auth_server: EtcdServer):
         with (
             Etcd(self.settings(auth_server, password="no")) as etcd,
             pytest.raises(EtcdAuthError, match="password"),
         ):
             etcd.get("/ftkit/x")
 
-    def test_no_user_is_said(self, auth_server: EtcdServer):
+    def test_a_missing_user_is_reported(self, auth_server: EtcdServer):
         with (
             Etcd(EtcdSettings(endpoints=(auth_server.url,))) as etcd,
             pytest.raises(EtcdAuthError, match="FTKIT_ETCD_USER"),
         ):
             etcd.get("/ftkit/x")
 
-    def test_a_missing_permission_is_said(self, auth_server: EtcdServer):
+    def test_a_missing_permission_is_reported(self, auth_server: EtcdServer):
         with Etcd(self.settings(auth_server)) as etcd, pytest.raises(EtcdAuthError, match="grant"):
             etcd.put("/other", b"")
 
-    def test_credentials_are_ignored_where_nobody_asks_for_them(self, etcd_url: str):
+    def test_credentials_are_ignored_if_authentication_is_disabled(self, etcd_url: str):
         with Etcd(EtcdSettings(endpoints=(etcd_url,), user="u", password="p")) as etcd:
             assert etcd.get("/x") is None
 
 
 class Certificates:
-    """A CA of our own, a server's certificate and a client's."""
+    """A test CA with a server certificate and a client certificate."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -246,7 +246,7 @@ class Certificates:
         return str(self.folder / name)
 
     def of_server(self, *more: str) -> tuple[str, ...]:
-        """Return the arguments with which etcd speaks TLS."""
+        """Return the arguments that enable TLS in etcd."""
         return (f"--cert-file={self.path('server.pem')}", f"--key-file={self.path('server.key')}", *more)
 
 
@@ -264,7 +264,7 @@ def _works(etcd: Etcd) -> bool:
 
 @pytest.mark.slow
 class TestTLS:
-    """Encrypted connections, with and without a client's certificate."""
+    """Tests of encrypted connections, with and without a client certificate."""
 
     @pytest.mark.parametrize("mutual", [False, True])
     def test_https_works(self, certificates: Certificates, tmp_path: Path, mutual: bool):
@@ -272,7 +272,7 @@ class TestTLS:
         tls = certificates.of_server(f"--trusted-ca-file={ca}", "--client-cert-auth") if mutual else None
         with EtcdServer(data_dir=tmp_path / "tls", extra=tls or certificates.of_server()) as server:
             mine = {"cert": certificates.path("client.pem"), "key": certificates.path("client.key")}
-            # Two endpoints, the first of which nobody listens on: TLS fails over as well.
+            # Nothing listens on the first endpoint, which checks that failover also works with TLS.
             away = f"https://127.0.0.1:{free_ports(1)[0]}"
             settings = EtcdSettings(endpoints=(away, server.url), ca_cert=ca, **(mine if mutual else {}))
             with Etcd(settings) as etcd:
@@ -283,7 +283,7 @@ class TestTLS:
                 with Etcd(bare) as etcd, pytest.raises(EtcdError):
                     etcd.get("/x")
 
-    def test_an_untrusted_certificate_is_said(self, certificates: Certificates, tmp_path: Path):
+    def test_an_untrusted_certificate_is_reported(self, certificates: Certificates, tmp_path: Path):
         other = tmp_path / "other"
         other.mkdir()
         ca = Certificates(other).path("ca.pem")
@@ -294,8 +294,8 @@ class TestTLS:
         ):
             etcd.get("/x")
 
-    def test_renewed_certificates_are_read_by_who_is_connected(self, tmp_path: Path):
-        """Training lives longer than most certificates; a single address must not be its end."""
+    def test_a_connected_client_picks_up_renewed_certificates(self, tmp_path: Path):
+        """Training can outlast a certificate, and must survive its renewal even with a single endpoint."""
         folder = tmp_path / "certificates"
         folder.mkdir()
         certificates = Certificates(folder)
@@ -310,7 +310,7 @@ class TestTLS:
             server.start()
             wait_until(lambda: _works(etcd))
 
-    def test_a_missing_file_is_a_wrong_setting(self):
+    def test_a_missing_certificate_file_is_a_config_error(self):
         settings = EtcdSettings(endpoints=("https://127.0.0.1:1",), ca_cert="/no/such/file")
         with Etcd(settings) as etcd, pytest.raises(ConfigError, match="/no/such/file"):
             etcd.get("/x")

@@ -1,4 +1,4 @@
-"""The package `etcd3` beside any protobuf."""
+"""Tests of importing the `etcd3` package with any protobuf version."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 
-def test_etcd3_is_imported_without_a_trace():
-    """Others in the process may use protobuf, too: its shared pool and the environment stay clean."""
+def test_importing_etcd3_has_no_side_effects():
+    """Other libraries may also use protobuf, so its shared pool and the environment must stay unchanged."""
     code = (
         "import os; before = dict(os.environ)\n"
         "from ftkit.etcd.compat import load_etcd3\n"
@@ -25,7 +25,7 @@ def test_etcd3_is_imported_without_a_trace():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_a_missing_etcd3_is_said():
+def test_a_missing_etcd3_package_is_reported():
     code = (
         "import sys, importlib.util as u; real = u.find_spec\n"
         "u.find_spec = lambda n, *a: None if n == 'etcd3' else real(n, *a)\n"

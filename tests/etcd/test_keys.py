@@ -1,4 +1,4 @@
-"""What a job's keys hold, and how much of it."""
+"""Tests of the content and size of a job's etcd keys."""
 
 from __future__ import annotations
 

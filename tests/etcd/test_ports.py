@@ -1,4 +1,4 @@
-"""Ports at which the ranks of a group meet."""
+"""Tests of choosing rendezvous ports for the ranks of a group."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def test_a_port_in_use_is_not_free() -> None:
 
 
 def test_ports_keep_clear_of_outgoing_connections_and_of_each_other() -> None:
-    """The kernel could give a port of its own range to any connection before rank 0 listens on it."""
+    """The kernel could assign an ephemeral port to any connection before rank 0 listens on it."""
     low, high = ephemeral_range()
     taken: set[int] = set()
     for _ in range(50):

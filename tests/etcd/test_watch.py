@@ -1,4 +1,4 @@
-"""The watch goes on, and misses nothing, whatever happens to etcd."""
+"""Tests that a watch keeps running and misses no change, whatever happens to etcd."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.etcd.conftest import server_of
 
 
 class Mirror:
-    """Rebuilds the range from what the watch tells, as every user of it does."""
+    """A copy of a key range that is rebuilt from a watch's callbacks, as real callers do."""
 
     def __init__(self, etcd: Etcd, prefix: str) -> None:
         self.table: dict[str, bytes] = {}
@@ -76,7 +76,7 @@ def test_a_listing_comes_first_then_each_change(mirror: Mirror, etcd: Etcd):
 
 
 def test_one_transaction_is_one_batch(mirror: Mirror, etcd: Etcd):
-    """A death deletes keys and writes the proof: nobody may see the one without the other."""
+    """A death deletes keys and writes the proof of death, and watchers must see both together."""
     etcd.txn([], [Put("/m/x", b"1"), Put("/m/y", b"2"), Delete("/m/before")])
     events = mirror.batches.get(timeout=5)
     assert [(e.key, e.value) for e in sorted(events)] == [("/m/before", None), ("/m/x", b"1"), ("/m/y", b"2")]
@@ -91,8 +91,10 @@ def test_a_lease_that_runs_out_is_seen_as_a_deletion(mirror: Mirror, etcd: Etcd)
     assert mirror.batches.get(timeout=5)[0].value is None
 
 
-def test_a_restart_is_bridged_from_the_last_revision(mirror: Mirror, etcd: Etcd, own_etcd: EtcdServer):
-    """Nothing is listed anew: in a large job that would be a storm."""
+def test_the_watch_resumes_from_the_last_revision_after_a_restart(
+    mirror: Mirror, etcd: Etcd, own_etcd: EtcdServer
+):
+    """The keys are not listed again, because in a large job that would overload etcd."""
     etcd.put("/m/a", b"1")
     wait_until(lambda: "/m/a" in mirror.table)
     own_etcd.kill()
@@ -107,11 +109,11 @@ def test_a_restart_is_bridged_from_the_last_revision(mirror: Mirror, etcd: Etcd,
 
 @pytest.mark.slow
 def test_a_compaction_in_the_meantime_leads_to_a_new_listing(mirror: Mirror, own_etcd: EtcdServer):
-    """The revisions that were missed are gone; what is there now is not."""
+    """The missed revisions have been compacted, but the current keys can still be listed."""
     own_etcd.kill()
     wait_until(lambda: mirror.troubles)
     port, own_etcd.client_port = own_etcd.client_port, 0
-    own_etcd.start()  # the watch does not find it at its new port
+    own_etcd.start()  # The watch cannot reach the server on its new port.
     with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as other:
         other.delete("/m/before")
         for i in range(5):
@@ -126,8 +128,8 @@ def test_a_compaction_in_the_meantime_leads_to_a_new_listing(mirror: Mirror, own
 
 @pytest.mark.parametrize("refilled", [False, True])
 @pytest.mark.slow
-def test_a_wiped_etcd_is_listed_anew(mirror: Mirror, own_etcd: EtcdServer, refilled: bool):
-    """Its cluster id may be the same, and its revision soon as high as ours was (I8)."""
+def test_a_wiped_etcd_is_listed_again(mirror: Mirror, own_etcd: EtcdServer, refilled: bool):
+    """The cluster id may be unchanged, and the revision may quickly catch up with the old one (I8)."""
     own_etcd.wipe()
     wait_until(lambda: mirror.troubles)
     port, own_etcd.client_port = own_etcd.client_port, 0
@@ -143,8 +145,8 @@ def test_a_wiped_etcd_is_listed_anew(mirror: Mirror, own_etcd: EtcdServer, refil
 
 
 @pytest.mark.slow
-def test_a_frozen_server_is_left_for_another(tmp_path: Any):
-    """Its streams stay open and silent: the pings of HTTP/2, or any request, must notice."""
+def test_the_watch_fails_over_from_a_suspended_server(tmp_path: Any):
+    """A suspended server's streams stay open and silent, so HTTP/2 pings or a request must detect it."""
     with EtcdCluster(tmp_path) as cluster, Etcd(EtcdSettings(endpoints=cluster.endpoints)) as etcd:
         etcd.put("/m/a", b"1")
         mirror = Mirror(etcd, "/m/")
@@ -154,13 +156,13 @@ def test_a_frozen_server_is_left_for_another(tmp_path: Any):
         frozen.freeze()
         with Etcd(EtcdSettings(endpoints=others, timeout_s=15.0)) as other:
             other.put("/m/a", b"2")
-        # `etcd` sends nothing meanwhile, so only the pings can tell.
+        # The `etcd` client sends no requests meanwhile, so only the pings can detect the failure.
         wait_until(lambda: mirror.table["/m/a"] == b"2", 25)
         mirror.watch.close()
 
 
-def test_refreshing_hands_out_all_that_is_so_by_now(mirror: Mirror, etcd: Etcd, own_etcd: EtcdServer):
-    """After a standstill, old news may still be queued somewhere."""
+def test_refresh_delivers_all_earlier_changes(mirror: Mirror, etcd: Etcd, own_etcd: EtcdServer):
+    """After the process was suspended, stale events may still be queued."""
     for round_ in range(20):
         etcd.put("/m/a", b"%d" % round_)
         mirror.watch.refresh()
@@ -170,14 +172,14 @@ def test_refreshing_hands_out_all_that_is_so_by_now(mirror: Mirror, etcd: Etcd, 
     wait_until(lambda: mirror.table["/m/a"] == b"last")
 
 
-def test_nothing_is_called_back_after_the_end(mirror: Mirror, etcd: Etcd):
+def test_no_callback_runs_after_close(mirror: Mirror, etcd: Etcd):
     mirror.watch.close()
     etcd.put("/m/late", b"")
     etcd.get("/m/late")
     assert "/m/late" not in mirror.table
 
 
-def test_a_callback_that_fails_is_heard_of(etcd: Etcd):
+def test_an_exception_in_a_callback_is_reported(etcd: Etcd):
     troubles: list[Exception] = []
 
     def fail(kvs: list[KV], revision: int) -> None:

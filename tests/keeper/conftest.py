@@ -1,4 +1,4 @@
-"""Real replica groups without tensors: rank processes, their keepers, and an etcd."""
+"""Fixtures for real replica groups without tensors: rank processes, their keepers and an etcd."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Rank:
         self._write(command)
 
     def wait(self, kind: str, timeout_s: float = 30.0, **like: Any) -> dict[str, Any]:
-        """Return the next report of a kind (and with these values), skipping others."""
+        """Return the next report of this kind that has the given values, and skip other reports."""
         deadline = time.monotonic() + timeout_s
         while True:
             try:
@@ -93,7 +93,7 @@ class Rank:
 
 
 class World:
-    """Starts groups of one job against one etcd and looks into it."""
+    """A test job that starts replica groups against one etcd and inspects its keys."""
 
     def __init__(self, job: str, *urls: str, user: str = "", password: str = "") -> None:
         self.job = job
@@ -116,7 +116,7 @@ class World:
             "etcd": ",".join(self.urls),
             "job": self.job,
             "replica_id": name,
-            "lease_ttl": 10,  # tests that wait for a lease to expire set a short one
+            "lease_ttl": 10,  # Tests that wait for a lease to expire set a shorter TTL.
             "gather_window": 0.3,
             "freeze_grace": 1.0,
             "group_rank": rank,
@@ -179,7 +179,7 @@ def world(etcd_url: str, job: str) -> Iterator[World]:
 
 @pytest.fixture
 def own_world(own_etcd: Any, job: str) -> Iterator[World]:
-    """A job with an etcd of its own and short leases, so that an outage outlasts them."""
+    """Yield a job with its own etcd and short leases, so that an outage outlasts the leases."""
     with contextlib.closing(World(job, own_etcd.url)) as world:
         world.settings["lease_ttl"] = 2
         yield world

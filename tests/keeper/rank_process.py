@@ -1,4 +1,4 @@
-"""A trainer without a model: one rank, told what to do on standard input, reporting on standard output."""
+"""A single rank without a model, which reads commands from standard input and reports on standard output."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from ftkit.keeper.progress import ProgressWriter, RankProgress, StepPhase
 
 
 def without_pidfds() -> None:
-    """Let this process, and all that it starts, live as on a kernel that has no pidfds."""
+    """Make pidfd_open() fail in this process and its children, as on an old kernel."""
     load, compare, answer = 0x20, 0x15, 0x06
     no, yes = 0x50000 | errno.ENOSYS, 0x7FFF0000
     steps = [(load, 0, 0, 0), (compare, 0, 1, 434), (answer, 0, 0, no), (answer, 0, 0, yes)]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
     program = struct.pack("HxxxxxxP", len(steps), ctypes.addressof(code))
     libc = ctypes.CDLL(None)
-    assert libc.prctl(38, 1, 0, 0, 0) == 0  # no new privileges
-    assert libc.prctl(22, 2, program) == 0  # seccomp, with a filter
+    assert libc.prctl(38, 1, 0, 0, 0) == 0  # PR_SET_NO_NEW_PRIVS
+    assert libc.prctl(22, 2, program) == 0  # PR_SET_SECCOMP with SECCOMP_MODE_FILTER
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The watches of a keeper, against a real etcd."""
+"""Tests of a keeper's watches against a real etcd."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from tests.conftest import wait_until
 
 
 class Ahead(etcd_watcher.Watch):
-    """Its thread is faster than the one that has made it."""
+    """A watch whose thread delivers events before its constructor returns."""
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
         time.sleep(0.5)
 
 
-def test_what_changes_while_a_watch_is_made_is_not_lost(
+def test_a_change_during_the_creation_of_a_watch_is_not_lost(
     etcd_url: str, job: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It ended the keeper, or was dropped without a word."""
+    """Such a change must neither crash the keeper nor be dropped silently."""
     monkeypatch.setattr(etcd_watcher, "Watch", Ahead)
     heard: list[Any] = []
     keys = JobKeys(job)
@@ -47,7 +47,7 @@ def test_what_changes_while_a_watch_is_made_is_not_lost(
 
 
 class LateEtcd(Etcd):
-    """Its first listing arrives when it is let."""
+    """An etcd client that holds back its first listing until the test releases it."""
 
     def __init__(self, settings: EtcdSettings) -> None:
         super().__init__(settings)
@@ -61,8 +61,8 @@ class LateEtcd(Etcd):
         return found
 
 
-def test_a_watch_that_has_ended_says_nothing_more(etcd_url: str, job: str) -> None:
-    """What it had listed before would hide the tickets that its successor has shown, for good."""
+def test_a_closed_watch_posts_no_events(etcd_url: str, job: str) -> None:
+    """A late listing from the closed watch would permanently hide the tickets that its successor reported."""
     heard: list[Any] = []
     keys = JobKeys(job)
     with LateEtcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:

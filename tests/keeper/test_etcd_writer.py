@@ -1,4 +1,4 @@
-"""The thread that writes to etcd, and what it spares an etcd that is late."""
+"""Tests of the etcd writer thread, including how it avoids extra requests to a slow etcd."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RECORD = Record(replica_id="a", incarnation="1")
 
 
 class LateEtcd(Etcd):
-    """Begins a transaction when it is let, and then carries it out for real."""
+    """An etcd client that holds back each transaction until the test releases it."""
 
     def __init__(self, settings: EtcdSettings) -> None:
         super().__init__(settings)
@@ -34,23 +34,23 @@ class LateEtcd(Etcd):
 
 
 class Scene:
-    """A writer that has begun to put the member's keys."""
+    """A writer whose first write of the member's keys is in progress."""
 
     def __init__(self, etcd: LateEtcd, job: str) -> None:
         self.etcd, self.keys = etcd, JobKeys(job)
-        self.told: list[ev.Event] = []
+        self.posted: list[ev.Event] = []
         self.lease = LeaseKeeper(etcd, 10, 3.0, lambda: None, self.fail)
-        self.writer = EtcdWriter(etcd, self.keys, "a", "1", self.lease, self.told.append)
+        self.writer = EtcdWriter(etcd, self.keys, "a", "1", self.lease, self.posted.append)
         self.lease.start()
         wait_until(lambda: self.lease.id)
         self.writer.start()
-        self.writer.submit(self.wish(1))
+        self.writer.submit(self.hold(1))
         assert etcd.begun.acquire(timeout=15)
 
     def fail(self, error: Exception) -> None:
         raise error
 
-    def wish(self, quorum_id: int, occasion: int = 0) -> ev.Hold:
+    def hold(self, quorum_id: int, occasion: int = 0) -> ev.Hold:
         return ev.Hold(RECORD, Ticket(replica_id="a", incarnation="1", epoch=quorum_id), occasion)
 
     def revision(self) -> int:
@@ -69,27 +69,27 @@ def scene(etcd_url: str, job: str) -> Iterator[Scene]:
     etcd.close()
 
 
-def test_a_wish_that_is_repeated_while_it_is_carried_out_is_done_once(scene: Scene):
-    """A thousand members that have to wait for etcd must not give it twice as much to do."""
-    scene.writer.submit(scene.wish(1))
-    scene.writer.submit(scene.wish(1))
+def test_a_write_that_is_repeated_while_in_progress_runs_once(scene: Scene):
+    """A thousand members that wait for a slow etcd must not double its load."""
+    scene.writer.submit(scene.hold(1))
+    scene.writer.submit(scene.hold(1))
     scene.etcd.let.release(10)
-    wait_until(lambda: scene.told)
-    scene.writer.submit(scene.wish(2))  # what comes after it is not lost
-    wait_until(lambda: len(scene.told) == 2)
-    assert [t.ticket.epoch for t in scene.told if isinstance(t, ev.Held) and t.ticket] == [1, 2]
+    wait_until(lambda: scene.posted)
+    scene.writer.submit(scene.hold(2))  # A later, different write is not lost.
+    wait_until(lambda: len(scene.posted) == 2)
+    assert [t.ticket.epoch for t in scene.posted if isinstance(t, ev.Held) and t.ticket] == [1, 2]
 
 
 @pytest.mark.parametrize("then", [(1, 1), (2, 0)], ids=["another occasion", "another ticket"])
-def test_a_wish_that_only_looks_like_the_last_is_carried_out(scene: Scene, then: tuple[int, int]):
-    """The keys may have vanished since the first was done; only the machine can know."""
-    scene.writer.submit(scene.wish(*then))
+def test_a_similar_but_different_write_is_not_dropped(scene: Scene, then: tuple[int, int]):
+    """The keys may have expired since the first write, and only the state machine can know that."""
+    scene.writer.submit(scene.hold(*then))
     scene.etcd.let.release()
-    wait_until(lambda: scene.told)
+    wait_until(lambda: scene.posted)
     first = scene.revision()
     assert scene.etcd.begun.acquire(timeout=15)
     scene.etcd.let.release()
-    wait_until(lambda: len(scene.told) == 2)
+    wait_until(lambda: len(scene.posted) == 2)
     assert scene.revision() > first > 0
 
 
@@ -97,8 +97,8 @@ DEPARTED = Departed(replica_id="a", incarnation="1", how="SIGKILL", version=FRES
 ABORT = Abort(epoch=5, by="a", why="a is dead")
 
 
-def test_a_death_is_told_by_one_transaction_and_no_read(scene: Scene, monkeypatch: pytest.MonkeyPatch):
-    """The survivors wait for it, and then need etcd themselves."""
+def test_a_death_is_recorded_with_one_transaction_and_no_read(scene: Scene, monkeypatch: pytest.MonkeyPatch):
+    """The survivors wait for this write, and then need etcd themselves."""
     older = Abort(epoch=3, by="b", why="")
     scene.writer.note(ev.Changed("abort", "", older, scene.etcd.put(scene.keys.abort, encode(older))))
     get, read = scene.etcd.get, []
@@ -106,9 +106,10 @@ def test_a_death_is_told_by_one_transaction_and_no_read(scene: Scene, monkeypatc
     scene.writer.submit(ev.Depart(DEPARTED, ABORT))
     scene.etcd.let.release()
     assert scene.etcd.begun.acquire(timeout=15)
-    scene.writer.submit(ev.Depart(DEPARTED, None))  # the watch was faster than the answer
+    # The watch delivered the abort before the transaction returned.
+    scene.writer.submit(ev.Depart(DEPARTED, None))
     scene.etcd.let.release()
-    wait_until(lambda: ev.Vanished() in scene.told)
+    wait_until(lambda: ev.Vanished() in scene.posted)
     assert not scene.etcd.begun.acquire(timeout=0.2)
     assert not read
     assert get(scene.keys.abort).value == encode(ABORT)
@@ -124,7 +125,7 @@ def test_an_abort_replaces_only_an_older_one_though_the_watch_lags(
     scene.writer.note(ev.Listed("abort", (change,) if is_seen else ()))
     scene.writer.submit(ev.Depart(DEPARTED, ABORT))
     scene.etcd.let.release(10)
-    wait_until(lambda: ev.Vanished() in scene.told)
+    wait_until(lambda: ev.Vanished() in scene.posted)
     assert scene.etcd.get(scene.keys.abort).value == encode(ABORT if quorum_id < ABORT.epoch else other)
     assert scene.etcd.get(scene.keys.departed_of("a")).value == encode(DEPARTED)
 

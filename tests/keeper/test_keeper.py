@@ -1,4 +1,4 @@
-"""A keeper's life, with real processes and a real etcd."""
+"""Tests of the keeper's lifecycle, with real processes and a real etcd."""
 
 from __future__ import annotations
 
@@ -40,29 +40,29 @@ def test_a_group_joins_trains_and_leaves(world: World):
 
 
 @pytest.mark.slow
-def test_figures_are_published_at_once_after_a_heal_and_a_first_step(world: World):
-    """Else a member that has just been healed is shown at step 0 for as long as `stats_interval`."""
+def test_metrics_are_published_immediately_after_a_heal_and_a_first_step(world: World):
+    """Otherwise a member that has just healed would be shown at step 0 for up to `stats_interval`."""
     _, b = world.train("a", "b", stats_interval=1000.0)
 
-    def told(name: str) -> object:
+    def published(name: str) -> object:
         return (world.get(world.keys.stats_of("b")) or {}).get(name)
 
     b.do("note", 7_000, 0)
-    wait_until(lambda: told("bytes_healed") == 7_000)
+    wait_until(lambda: published("bytes_healed") == 7_000)
     b.do("note", 7_000, 1)
-    wait_until(lambda: bool(told("steps_per_s")))
+    wait_until(lambda: bool(published("steps_per_s")))
     b.kill(signal.SIGSTOP)
-    wait_until(lambda: "rank 0 stands still" in str(told("behind")))
+    wait_until(lambda: "rank 0 is suspended" in str(published("behind")))
     b.kill(signal.SIGCONT)
 
 
 @pytest.mark.timing
 def test_the_keeper_starts_fast_and_without_torch(world: World):
-    """It is there before the model is built, and costs no trainer's memory."""
+    """The keeper is ready before the model is built, and needs far less memory than a trainer."""
     begun = time.monotonic()
     a = world.start("a")
     pid = a.wait("up")["value"]["keeper"]
-    assert time.monotonic() - begun < limit(5.0)  # two interpreters start
+    assert time.monotonic() - begun < limit(5.0)  # This includes the startup of two interpreters.
     maps = Path(f"/proc/{pid}/maps").read_text()
     assert "torch" not in maps
     assert "grpc" in maps
@@ -72,8 +72,8 @@ def test_the_keeper_starts_fast_and_without_torch(world: World):
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_the_death_of_a_trainer_is_proven_at_once(world: World):
-    """The survivors must not wait for a lease to run out, nor for a collective's timeout."""
+def test_the_death_of_a_trainer_is_reported_immediately(world: World):
+    """The survivors must not have to wait for a lease to expire or for a collective to time out."""
     a, b, c = world.train("a", "b", "c")
     killed = time.monotonic()
     c.kill()
@@ -111,7 +111,7 @@ def test_forked_children_do_not_hide_their_trainers_death(world: World):
 
 @pytest.mark.slow
 def test_training_goes_on_when_a_keeper_dies(world: World):
-    """The ranks start another one, which takes the record over: no abort, no new quorum."""
+    """The ranks start a new keeper that takes over the member key, without an abort or a new quorum."""
     a, b = world.train("a", "b")
     first = b.keeper_pid()
     os.kill(first, signal.SIGKILL)
@@ -120,7 +120,7 @@ def test_training_goes_on_when_a_keeper_dies(world: World):
     lease = world.etcd.get(world.keys.member_of("b")).lease
     assert wait_until(lambda: world.etcd.keep_alive(lease) > 0)
     assert world.get(world.keys.quorum)["id"] == 1
-    # The new keeper knows what its ranks run in: it notices the end of that quorum.
+    # The new keeper knows its ranks' quorum, so it notices when that quorum is aborted.
     a.kill()
     b.wait("AbortWork", quorum_id=1)
     assert not [r for r in b.seen if r["kind"] == "lost"]
@@ -129,7 +129,7 @@ def test_training_goes_on_when_a_keeper_dies(world: World):
 
 @pytest.mark.slow
 def test_a_keeper_is_replaced_by_a_trainer_with_many_files(world: World):
-    """Data loaders have thousands open; select() takes descriptors up to 1023 only."""
+    """Data loaders can open thousands of files, and select() accepts descriptors only up to 1023."""
     a = world.start("a", more={"num_files": 1100})
     a.wait("Welcome")
     os.kill(a.keeper_pid(), signal.SIGKILL)
@@ -137,7 +137,7 @@ def test_a_keeper_is_replaced_by_a_trainer_with_many_files(world: World):
 
 
 @pytest.mark.slow
-def test_a_wish_is_not_lost_with_the_keeper_that_heard_it(world: World):
+def test_a_quorum_request_survives_the_death_of_the_keeper(world: World):
     a, b = world.train("a", "b")
     os.kill(b.keeper_pid(), signal.SIGKILL)
     b.do("want", [1, 3], "")
@@ -147,7 +147,7 @@ def test_a_wish_is_not_lost_with_the_keeper_that_heard_it(world: World):
 
 @pytest.mark.slow
 def test_a_stopped_keeper_is_replaced(world: World):
-    """It can no longer keep the lease; it must not come back to life beside its successor either."""
+    """A suspended keeper cannot renew the lease, and must not resume alongside its successor."""
     world.settings["lease_ttl"] = 2
     (a,) = world.train("a")
     first = a.keeper_pid()
@@ -160,8 +160,8 @@ def test_a_stopped_keeper_is_replaced(world: World):
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timing
-def test_a_keeper_that_goes_on_just_before_it_is_replaced_has_its_ranks(world: World):
-    """Otherwise it would declare the ranks dead that have given up on it, and the group would end.
+def test_a_keeper_that_resumes_just_before_its_replacement_keeps_its_ranks(world: World):
+    """Otherwise the keeper would declare the ranks that gave up on it dead, and the group would end.
 
     The keeper must resume between the timeouts of the two ranks, so this test needs an idle machine.
     """
@@ -169,7 +169,7 @@ def test_a_keeper_that_goes_on_just_before_it_is_replaced_has_its_ranks(world: W
     first, second = start_pair(world)
     keeper = first.keeper_pid()
     os.kill(keeper, signal.SIGSTOP)
-    first.kill(signal.SIGSTOP)  # it comes to its verdict later than the other
+    first.kill(signal.SIGSTOP)  # This delays the first rank's timeout relative to the second rank's.
     time.sleep(2.0)
     first.kill(signal.SIGCONT)
     time.sleep(3.9)
@@ -184,7 +184,7 @@ def test_a_keeper_that_goes_on_just_before_it_is_replaced_has_its_ranks(world: W
 def test_a_second_process_of_the_same_name_is_refused(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    """It is told who has the name, since the person who started it must find that process."""
+    """The error identifies the process that uses the name, so that the user can find it."""
     (a,) = world.train("a", lease_ttl=4)
     os.mkfifo(tmp_path / "news")
     pipe = os.open(tmp_path / "news", os.O_RDONLY | os.O_NONBLOCK)
@@ -195,14 +195,15 @@ def test_a_second_process_of_the_same_name_is_refused(
     assert str(a.process.pid) in refusal["message"]
     assert world.member("a")["host"] in refusal["message"]
     assert world.member("a")["pid"] == a.process.pid
-    with open(pipe) as news:  # `ftkit launch` would go on saying that it waits for etcd
-        told = [json.loads(line) for line in news]
-    assert [line["why"] for line in told][-1] == ""
+    # Without a final empty reason, `ftkit launch` would keep reporting a wait for etcd.
+    with open(pipe) as news:
+        messages = [json.loads(line) for line in news]
+    assert [line["why"] for line in messages][-1] == ""
 
 
 @pytest.mark.slow
 def test_a_name_is_free_again_when_its_lease_has_run_out(world: World):
-    """A machine that was reset comes back before its lease has run out; that is no name in use."""
+    """A machine that reboots before its lease expires must not be refused as a duplicate."""
     world.settings["lease_ttl"] = 2
     (a,) = world.train("a")
     keeper = a.keeper_pid()
@@ -215,7 +216,7 @@ def test_a_name_is_free_again_when_its_lease_has_run_out(world: World):
 
 
 @pytest.mark.slow
-def test_a_member_that_differs_is_told_in_what(world: World):
+def test_a_mismatched_setting_is_named_in_the_refusal(world: World):
     world.train("a", min_replicas=1)
     refusal = world.start("b", min_replicas=2).wait("Refused")["value"]
     assert refusal["error"] == "JobMismatch"
@@ -223,7 +224,7 @@ def test_a_member_that_differs_is_told_in_what(world: World):
 
 
 @pytest.mark.slow
-def test_another_model_is_named_by_its_first_difference(world: World):
+def test_a_model_mismatch_names_the_first_different_tensor(world: World):
     a = world.start("a", more={"fingerprint": "f1", "layout": ["w [2, 2] float32", "b [2] float32"]})
     a.wait("Welcome")
     b = world.start("b", more={"fingerprint": "f2", "layout": ["w [2, 2] float32", "b [3] float32"]})
@@ -239,7 +240,7 @@ def test_members_share_a_secret_that_the_first_one_made(world: World):
 
 
 def start_pair(world: World, **more: object) -> tuple[Rank, Rank]:
-    """Start a group of two ranks; `more` is what the second one says of itself."""
+    """Start a group of two ranks. `more` overrides the second rank's setup."""
     first = world.start("a", group_world_size=2)
     more["address"] = first.wait("up")["value"]["address"]
     second = world.start("a", rank=1, incarnation=first.setup["incarnation"], more=more, group_world_size=2)
@@ -249,8 +250,8 @@ def start_pair(world: World, **more: object) -> tuple[Rank, Rank]:
 
 
 @pytest.mark.slow
-def test_a_rank_in_another_container_is_no_process_of_this_one(world: World):
-    """Both may have the name of one host, while the pids and /proc of each mean nothing to the other."""
+def test_a_rank_in_another_container_is_not_monitored_by_pid(world: World):
+    """Two containers may share a host name while having separate pids and separate /proc file systems."""
     with subprocess.Popen(["sleep", "60"]) as other:
         first, second = start_pair(world, pids="elsewhere", pid=other.pid)
         assert [s["value"]["progress_file"] for r in (first, second) for s in r.seen[-1:]][1] == ""
@@ -262,7 +263,7 @@ def test_a_rank_in_another_container_is_no_process_of_this_one(world: World):
 
 @pytest.mark.slow
 def test_a_group_of_several_ranks_is_one_member(world: World):
-    """It joins when all its ranks are there, and is dead when one of them is."""
+    """The group joins when all of its ranks have connected, and dies when any rank dies."""
     first, second = start_pair(world)
     assert len(world.member("a")["transports"]) == 2
     reasons = [s["value"]["reason"] for s in first.seen if s["kind"] == "Waiting"]
@@ -278,8 +279,8 @@ def test_a_group_of_several_ranks_is_one_member(world: World):
 
 
 @pytest.mark.slow
-def test_a_frozen_trainer_steps_aside_and_comes_back(world: World):
-    """Others must not wait for a process under a debugger; it must find its way back by itself."""
+def test_a_suspended_trainer_leaves_the_job_and_rejoins(world: World):
+    """Peers must not wait for a process under a debugger, and that process must rejoin by itself."""
     a, b = world.train("a", "b", freeze_grace=0.5)
     b.kill(signal.SIGSTOP)
     why = a.wait("AbortWork", quorum_id=1)["value"]["why"]
@@ -300,7 +301,7 @@ def test_a_hung_trainer_departs_and_is_killed(world: World):
 
 
 @pytest.mark.slow
-def test_waiting_for_peers_is_no_hang(world: World):
+def test_waiting_for_peers_does_not_count_as_a_hang(world: World):
     (a,) = world.train("a", progress_timeout=0.4)
     a.do("mark", 4, 2)
     a.wait("Heartbeat")
@@ -317,7 +318,7 @@ def test_an_operator_can_drain_and_evict(world: World):
     world.etcd.put(world.keys.control_of("drain", "b"), b'{"what":"drain","replica_id":"b"}')
     b.wait("Leave", what="drain")
     wait_until(lambda: world.get(world.keys.control_of("drain", "b")) is None)
-    # One that does not react to being evicted is ended by force.
+    # A replica that ignores its eviction is killed.
     world.etcd.put(world.keys.control_of("evict", "b"), b'{"what":"evict","replica_id":"b"}')
     b.wait("Leave", what="evict")
     a.wait("AbortWork", quorum_id=1)
@@ -327,8 +328,8 @@ def test_an_operator_can_drain_and_evict(world: World):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old_kernel", [False, True])
-def test_a_keeper_whose_trainer_died_before_it_connected_ends(world: World, old_kernel: bool):
-    """Nobody else would ever end it."""
+def test_a_keeper_exits_if_its_trainer_dies_before_connecting(world: World, old_kernel: bool):
+    """No other process would ever stop this keeper."""
     a = world.start("a", more={"old_kernel": old_kernel, "connects": False})
     keeper = a.wait("up")["value"]["keeper"]
     a.kill()
@@ -337,7 +338,7 @@ def test_a_keeper_whose_trainer_died_before_it_connected_ends(world: World, old_
 
 @pytest.mark.slow
 def test_signals_to_the_terminals_processes_do_not_reach_the_keeper(world: World):
-    """Ctrl-C ends the trainers; the keeper must live long enough to tell etcd."""
+    """Ctrl-C stops the trainers, and the keeper must live long enough to report that to etcd."""
     a, b = world.train("a", "b")
     keeper = b.keeper_pid()
     assert os.getsid(keeper) == keeper
@@ -353,7 +354,8 @@ def test_signals_to_the_terminals_processes_do_not_reach_the_keeper(world: World
 def test_only_a_thousand_quorums_of_history_are_kept(world: World):
     for i in (1, 2, 500, 1501):
         world.etcd.put(world.keys.timeline_of(i), b"{}")
-    world.etcd.put(world.keys.quorum, b'{"id": 1600, "seats": []}')  # else etcd has lost it: numbered by time
+    # Without this key, etcd would seem to have lost data and the quorum id would be based on the time.
+    world.etcd.put(world.keys.quorum, b'{"id": 1600, "seats": []}')
     a = world.start("a")
     a.wait("Welcome")
     a.do("want", [1600, 5], "")
@@ -363,7 +365,7 @@ def test_only_a_thousand_quorums_of_history_are_kept(world: World):
 
 
 @pytest.mark.slow
-def test_nonsense_in_etcd_harms_nobody(world: World):
+def test_invalid_values_in_etcd_do_not_stop_a_member(world: World):
     world.etcd.put(world.keys.members + "x", b"\xff\x00 no json")
     world.etcd.put(world.keys.tickets + "x", b"[]")
     world.etcd.put(world.keys.control_of("drain", "a"), b"7")
@@ -373,7 +375,7 @@ def test_nonsense_in_etcd_harms_nobody(world: World):
 
 @pytest.mark.slow
 def test_a_lost_machine_is_a_suspect_when_its_lease_has_run_out(world: World):
-    """Keeper and trainer vanish together: no proof of death, so nobody may take it for dead (I7)."""
+    """The keeper and trainer vanish together, so there is no proof of death and none may be assumed (I7)."""
     world.settings["lease_ttl"] = 2
     a, b = world.train("a", "b")
     keeper = b.keeper_pid()
@@ -386,8 +388,8 @@ def test_a_lost_machine_is_a_suspect_when_its_lease_has_run_out(world: World):
 
 
 @pytest.mark.slow
-def test_members_live_on_while_their_tokens_run_out(auth_server: EtcdServer, job: str):
-    """Keep-alives, watches and writes all carry a token, which lives for a second here."""
+def test_members_survive_the_expiry_of_etcd_auth_tokens(auth_server: EtcdServer, job: str):
+    """Keep-alives, watches and writes all carry an auth token, which expires after a second here."""
     with closing(World(job, auth_server.url, user="me", password="pw")) as world:
         a, b = world.train("a", "b", lease_ttl=3)
         lease = world.etcd.get(world.keys.member_of("b")).lease
@@ -401,7 +403,7 @@ def test_members_live_on_while_their_tokens_run_out(auth_server: EtcdServer, job
 
 
 @pytest.mark.slow
-def test_a_wrong_password_ends_the_start_with_its_reason(auth_server: EtcdServer, job: str):
+def test_a_wrong_password_fails_startup_with_a_clear_error(auth_server: EtcdServer, job: str):
     with closing(World(job, auth_server.url, user="me", password="no")) as world:
         refusal = world.start("a").wait("Refused")["value"]
     assert refusal["error"] == "EtcdAuthError"
@@ -409,8 +411,8 @@ def test_a_wrong_password_ends_the_start_with_its_reason(auth_server: EtcdServer
 
 
 @pytest.mark.slow
-def test_a_whole_group_that_stood_still_finds_its_way_back(world: World):
-    """A machine that was suspended: the keeper's lease is gone, what it believes is old."""
+def test_a_group_that_was_suspended_with_its_keeper_rejoins(world: World):
+    """After a machine is suspended, its keeper has lost its lease and has a stale view of etcd."""
     world.settings["lease_ttl"] = 2
     a, b = world.train("a", "b", freeze_grace=30.0)
     keeper = b.keeper_pid()
@@ -431,7 +433,7 @@ def test_a_whole_group_that_stood_still_finds_its_way_back(world: World):
 def test_embedded_means_one_etcd_for_all_groups_of_the_machine(
     job: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    """The first keeper starts it, the last one ends it."""
+    """The first keeper starts the embedded etcd, and the last keeper stops it."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     with closing(World(job, "embedded")) as world:
         a, b = world.train("a", "b", gather_window=1.0)
@@ -441,7 +443,7 @@ def test_embedded_means_one_etcd_for_all_groups_of_the_machine(
     assert not list(tmp_path.glob("ftkit-etcd-*/data"))
 
 
-def test_a_keeper_that_nobody_has_spoken_to_ends_with_its_client(job: str, etcd_url: str):
+def test_a_keeper_without_connections_exits_when_its_client_closes(job: str, etcd_url: str):
     """A trainer may fail between its construction and its first step."""
     settings = Settings.resolve({}, etcd=etcd_url, job=job, replica_id="a")
     client = KeeperClient(

@@ -1,4 +1,4 @@
-"""What happens to members when their etcd is restarted, frozen, wiped or full."""
+"""Tests of members whose etcd is restarted, suspended, wiped or full."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def etcdctl(server: EtcdServer, *arguments: str) -> str:
 
 
 def undisturbed(*ranks: Rank) -> None:
-    """Training went on: nobody was told to stop, to wait or to end."""
+    """Assert that training continued: no rank was aborted, refused or offered a new quorum."""
     for r in ranks:
         assert r.process.poll() is None
         bad = [s for s in r.seen if s["kind"] in ("AbortWork", "Refused", "lost", "Offer") and s["at"] > r.t0]
@@ -50,8 +50,8 @@ def fresh_contact(rank: Rank, timeout_s: float = 20.0) -> Any:
 
 
 @pytest.mark.slow
-def test_a_restart_of_etcd_disturbs_nobody(own_world: World, own_etcd: EtcdServer):
-    """Its data and leases are kept; the watches resume where they were."""
+def test_an_etcd_restart_does_not_disturb_training(own_world: World, own_etcd: EtcdServer):
+    """etcd keeps its data and leases, and the watches resume from their last revision."""
     a, b = own_world.train("a", "b")
     own_etcd.kill()
     own_etcd.start()
@@ -70,7 +70,7 @@ def test_a_restart_of_etcd_disturbs_nobody(own_world: World, own_etcd: EtcdServe
 
 @pytest.mark.slow
 def test_an_etcd_frozen_for_longer_than_the_leases_live_costs_no_step(own_world: World, own_etcd: EtcdServer):
-    """I7: all leases are lost in one moment; healthy trainers put their keys back."""
+    """I7: all leases expire at once, and healthy trainers rewrite their keys."""
     a, b, c = own_world.train("a", "b", "c")
     leases = {own_world.etcd.get(own_world.keys.member_of(n)).lease for n in "abc"}
     mark(a, b, c)
@@ -91,8 +91,8 @@ def test_an_etcd_frozen_for_longer_than_the_leases_live_costs_no_step(own_world:
 
 
 @pytest.mark.slow
-def test_a_wiped_etcd_is_filled_again(own_world: World, own_etcd: EtcdServer):
-    """I8: the data is gone; what the members know is put back, and training goes on."""
+def test_members_restore_the_keys_of_a_wiped_etcd(own_world: World, own_etcd: EtcdServer):
+    """I8: after etcd loses its data, the members restore what they know and training continues."""
     a, b = own_world.train("a", "b")
     before = own_world.get(own_world.keys.quorum)
     config = own_world.get(own_world.keys.config)
@@ -103,16 +103,17 @@ def test_a_wiped_etcd_is_filled_again(own_world: World, own_etcd: EtcdServer):
     wait_until(lambda: own_world.member("a") and own_world.member("b"))
     wait_until(lambda: own_world.get(own_world.keys.config) == config)
     undisturbed(a, b)
-    # And it works on: a death is noticed, the next quorum follows.
+    # The job still works: a death is detected and the next quorum forms.
     b.kill()
     a.wait("AbortWork", quorum_id=1)
     a.do("want", [1, 9], "peer died")
-    assert a.quorum()["id"] > 1  # by the time, if a keeper has seen that etcd had lost quorums (I9)
+    # The id is based on the time if a keeper noticed that etcd had lost quorums (I9).
+    assert a.quorum()["id"] > 1
 
 
 @pytest.mark.slow
-def test_members_outlive_an_etcd_that_is_away(own_world: World, own_etcd: EtcdServer):
-    """They are told how long it has been away, so that they can stop in time (I3)."""
+def test_members_survive_an_etcd_outage(own_world: World, own_etcd: EtcdServer):
+    """The ranks learn how long etcd has been unreachable, so that they can stop in time (I3)."""
     a, b = own_world.train("a", "b")
     mark(a, b)
     own_etcd.kill()
@@ -124,7 +125,7 @@ def test_members_outlive_an_etcd_that_is_away(own_world: World, own_etcd: EtcdSe
 
 
 @pytest.mark.slow
-def test_a_keeper_that_dies_while_etcd_is_away_is_replaced(own_world: World, own_etcd: EtcdServer):
+def test_a_keeper_that_dies_during_an_etcd_outage_is_replaced(own_world: World, own_etcd: EtcdServer):
     a, b = own_world.train("a", "b")
     mark(a, b)
     own_etcd.kill()
@@ -138,7 +139,7 @@ def test_a_keeper_that_dies_while_etcd_is_away_is_replaced(own_world: World, own
 
 
 @pytest.mark.slow
-def test_an_etcd_that_is_away_at_the_start_is_waited_for(own_world: World, own_etcd: EtcdServer):
+def test_a_keeper_waits_for_an_etcd_that_is_down_at_startup(own_world: World, own_etcd: EtcdServer):
     own_etcd.kill()
     a = own_world.start("a")
     reason = wait_until(lambda: (r := a.wait("Waiting")["value"]["reason"]) and "etcd" in r and r)
@@ -150,7 +151,7 @@ def test_an_etcd_that_is_away_at_the_start_is_waited_for(own_world: World, own_e
 def fill(etcd: Etcd) -> None:
     for i in range(100):
         etcd.put(f"/filler/{i}", b"x" * 200_000)
-        time.sleep(0.005)  # etcd counts what it has every tenth of a second
+        time.sleep(0.005)  # etcd updates its size every tenth of a second.
 
 
 @pytest.mark.slow
@@ -162,16 +163,16 @@ def test_a_full_etcd_is_reported_with_what_to_do(job: str, tmp_path: Path):
         with pytest.raises(EtcdNoSpace, match="etcdctl defrag"):
             fill(etcd)
         assert any("NOSPACE" in alarm for alarm in etcd.status()[0].alarms)
-        b.kill()  # a death cannot be proven, but is seen
+        b.kill()  # The proof of death cannot be written, but the member's disappearance is seen.
         a.wait("Suspects", timeout_s=10, names=["b"])
-        # The member lives on; it is told why its wish cannot be fulfilled.
+        # The member keeps running and learns why its request for a quorum fails.
         a.do("want", [1, 2], "")
         wait_until(lambda: "NOSPACE" in a.wait("Waiting")["value"]["reason"])
-        # A newcomer is not kept waiting for what only an operator can change.
+        # A joining replica fails immediately, because only an operator can fix the problem.
         refusal = world.start("b").wait("Refused")["value"]
         assert refusal["error"] == "EtcdNoSpace"
         assert "etcdctl defrag" in refusal["message"]
-        # The remedy of the message works.
+        # The fix that the message suggests works.
         etcd.delete_prefix("/filler/")
         etcdctl(server, "compact", str(etcd.status()[0].revision))
         etcdctl(server, "defrag")
@@ -181,7 +182,7 @@ def test_a_full_etcd_is_reported_with_what_to_do(job: str, tmp_path: Path):
 
 @pytest.mark.slow
 def test_the_servers_of_a_cluster_may_die_one_after_another(job: str, tmp_path: Path):
-    """Keepers go to another server; a new leader gives all leases their full time again."""
+    """Keepers fail over to another server, and a new leader resets all leases to their full TTL."""
     with EtcdCluster(tmp_path) as cluster, closing(World(job, *cluster.endpoints)) as world:
         a, b = world.train("a", "b", lease_ttl=3)
         for server in cluster.servers:
@@ -196,7 +197,7 @@ def test_the_servers_of_a_cluster_may_die_one_after_another(job: str, tmp_path: 
 
 
 class Cable:
-    """A TCP proxy in front of etcd that can be unplugged without anyone being told."""
+    """A TCP proxy in front of etcd that can silently stop forwarding data."""
 
     def __init__(self, port: int) -> None:
         self.to = port
@@ -239,8 +240,8 @@ class Cable:
 
 
 @pytest.mark.slow
-def test_a_member_that_is_cut_off_knows_it_and_comes_back(own_world: World, own_etcd: EtcdServer):
-    """It is told how long it has heard nothing (I3); once back, it learns that the others went on (I4)."""
+def test_a_partitioned_member_detects_the_partition_and_rejoins(own_world: World, own_etcd: EtcdServer):
+    """The member knows how stale its view is (I3), and later learns that its peers continued (I4)."""
     with closing(Cable(own_etcd.client_port)) as cable:
         a = own_world.start("a")
         b = own_world.start("b", etcd=cable.url)

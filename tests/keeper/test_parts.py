@@ -1,4 +1,4 @@
-"""The keeper's small parts, one by one."""
+"""Unit tests of the keeper's components."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def hello(rank: int, **more) -> msg.Hello:
     return msg.Hello(rank=rank, pid=100 + rank, host="h", transport=f"t{rank}", **more)
 
 
-def test_a_pidfd_never_means_another_process() -> None:
-    """Also in conda-forge's Python, which has no function for it."""
+def test_a_pidfd_never_refers_to_another_process() -> None:
+    """This must also work in conda-forge's Python, which has no pidfd functions."""
     with subprocess.Popen(["sleep", "60"]) as process:
         descriptor = open_pidfd(process.pid)
         assert not os.get_inheritable(descriptor)
@@ -55,8 +55,8 @@ def test_a_pidfd_never_means_another_process() -> None:
         open_pidfd(process.pid)
 
 
-def test_changes_in_a_row_come_out_together_and_nothing_overtakes_them():
-    """The core reacts once to all of them: in a job of thousands it could not keep up otherwise."""
+def test_consecutive_changes_are_batched_without_reordering():
+    """The core handles a batch in one call. Otherwise it could not keep up with thousands of members."""
     change = [ev.Changed("members", str(i), None, i) for i in range(4)]
     news = deque([change[0], change[1], ev.Tick(), change[2], ev.Held(None, member=False), change[3]])
     got = [take_together(news) for _ in range(6)]
@@ -64,7 +64,7 @@ def test_changes_in_a_row_come_out_together_and_nothing_overtakes_them():
 
 
 class TestGroup:
-    def test_the_group_wants_what_all_its_ranks_want(self):
+    def test_the_group_requests_a_quorum_when_all_its_ranks_do(self):
         group = ReplicaGroup(2, "a", "i")
         assert group.joined(hello(0, rendezvous="r")) is None
         assert not group.complete
@@ -73,13 +73,13 @@ class TestGroup:
         assert group.news() == []
         group.hear(1, ev.Want(version=Version(2, 4), failed="lost a peer", shrink_only=True))
         assert group.news() == [ev.Want(version=Version(2, 4), failed="lost a peer", shrink_only=True)]
-        assert group.news() == [], "it is said once"
+        assert group.news() == [], "the event is returned only once"
         group.offered()
         group.hear(0, ev.Want(version=Version(3, 9)))
         assert group.news() == [], "the other rank has not asked again"
 
-    def test_a_rank_that_has_asked_is_not_forgotten_for_an_offer_to_those_at_work(self):
-        """The quorum that follows is offered to all; who has left the running one waits for another."""
+    def test_one_ranks_request_survives_an_offer_to_the_running_ranks(self):
+        """The next quorum is offered to all ranks, but a rank that left the running one needs another."""
         group = ReplicaGroup(2, "a", "i")
         group.joined(hello(0))
         group.joined(hello(1))
@@ -99,7 +99,7 @@ class TestGroup:
         group.hear(1, ev.Entered(3, Version(3, 8)))
         assert group.news() == [ev.Entered(3, Version(3, 8))]
 
-    def test_ranks_are_who_they_say(self):
+    def test_out_of_range_and_duplicate_ranks_are_refused(self):
         group = ReplicaGroup(1, "a", "i")
         assert "outside" in group.joined(hello(1))
         assert group.joined(hello(0)) is None
@@ -112,7 +112,7 @@ class TestGroup:
         group.joined(hello(1, running=quorums[1]))
         assert group.ready().running == quorums[1]
 
-    def test_goodbye_is_said_when_all_have_said_it(self):
+    def test_the_group_leaves_when_all_its_ranks_have_left(self):
         group = ReplicaGroup(2, "a", "i")
         group.goodbyes[0] = ev.Goodbye(version=Version(1, 3), planned=True)
         assert group.goodbye() is None
@@ -132,8 +132,8 @@ class TestStaleness:
     def check(self, age_s: float, now: float) -> ev.Silence | None:
         return self._detector.check(age_s, now, refresh=self.refresh, is_fresh=lambda: self.is_fresh)
 
-    def test_a_silence_ends_only_when_all_has_been_seen(self):
-        """I3: a keep-alive may be answered before the watch has brought what happened meanwhile."""
+    def test_the_view_stays_stale_until_the_watches_have_caught_up(self):
+        """I3: a keep-alive may be answered before the watch has delivered the missed changes."""
         assert self.check(4.9, 0.0) is None
         assert self.check(5.1, 1.0) == ev.Silence(True)
         assert self.check(6.0, 2.0) is None
@@ -145,7 +145,7 @@ class TestStaleness:
         assert self.check(0.1, 3.2) == ev.Silence(False)
         assert self.check(0.1, 3.3) is None
 
-    def test_a_refresh_that_a_second_silence_has_overtaken_does_not_count(self):
+    def test_a_refresh_interrupted_by_a_second_outage_does_not_count(self):
         self.check(9.0, 0.0)
         self.check(0.0, 1.0)
         assert self.refreshed == 1
@@ -157,8 +157,8 @@ class TestStaleness:
         self.is_fresh = True
         assert self.check(0.0, 21.2) == ev.Silence(False)
 
-    def test_who_stood_still_has_seen_old_news_though_its_lease_is_renewed(self):
-        """I3: the lease's thread may be faster than the one that looks at its age."""
+    def test_a_suspended_process_has_a_stale_view_even_if_its_lease_is_renewed(self):
+        """I3: the lease thread may renew the lease before the staleness check runs."""
         assert self.check(0.1, 0.0) is None
         assert self.check(0.1, 0.5) is None
         assert self.check(0.0, 20.0) == ev.Silence(True, stood_still=True)
@@ -205,21 +205,21 @@ class TestConfig:
         assert "one" not in repr(ours)
         assert "FTKIT_TOKEN" in difference(own_config(**self.BASE), theirs)
 
-    def test_a_layout_that_etcd_could_not_take_is_left_out(self):
+    def test_a_layout_too_large_for_etcd_is_omitted(self):
         layout = tuple(f"layer.{i}.weight [1024, 1024] float32" for i in range(20_000))
         assert own_config(**{**self.BASE, "layout": layout}).layout == ()
 
 
 @pytest.fixture
 def memory() -> Iterator[str]:
-    """The path of memory for two ranks."""
+    """Yield the path of shared progress memory for two ranks."""
     descriptor = make_progress_memory(2)
     yield progress_path(descriptor)
     os.close(descriptor)
 
 
 class TestProgress:
-    def test_what_a_rank_marks_every_keeper_reads(self, memory: str):
+    def test_any_keeper_can_read_a_ranks_progress(self, memory: str):
         first, writer = ProgressReader(memory), ProgressWriter(memory, 1)
         noted = RankProgress(0, Version(2, 7), StepPhase.COMPUTE, 1, 0.25, 2, 1.5, 0.5, 9, 7, 4, 5)
         writer.write(noted)
@@ -239,11 +239,11 @@ class TestProgress:
         with pytest.raises(KeeperError, match="cannot be opened"):
             ProgressWriter("/proc/self/fd/9999", 0)
 
-    def test_a_mark_is_cheap(self, memory: str):
-        """It is written several times per step."""
+    def test_writing_progress_is_cheap(self, memory: str):
+        """A rank writes its progress several times per step."""
         writer = ProgressWriter(memory, 0)
         best = min(self.time_of(writer) for _ in range(20))
-        assert best < 20e-6  # about 1 µs; the machine may be busy
+        assert best < 20e-6  # A write takes about 1 µs, but the machine may be busy.
         writer.close()
 
     def time_of(self, writer: ProgressWriter) -> float:
@@ -266,11 +266,11 @@ class TestProgress:
             return RankProgress(mark=1, version=Version(3, step), phase=phase, since=since)
 
         waits, works = rank(StepPhase.VOTING, 88.0), rank(StepPhase.COMPUTE, 80.0)
-        told = "the others have waited 12 s for rank 1 (compute)"
-        assert describe_behind([waits, works, waits], set(), 100.0) == told
+        expected = "the others have waited 12 s for rank 1 (compute)"
+        assert describe_behind([waits, works, waits], set(), 100.0) == expected
         assert describe_behind([waits, works, waits], set(), 89.0) == "", "that long is usual"
         assert describe_behind([works, works, None, RankProgress()], set(), 100.0) == "", "a long step"
-        assert "rank 2 stands still" in describe_behind([works, works, works], {2}, 100.0)
+        assert "rank 2 is suspended" in describe_behind([works, works, works], {2}, 100.0)
 
 
 @pytest.mark.slow
@@ -285,7 +285,7 @@ class TestLiveness:
         self.loop.run_until_complete(asyncio.sleep(seconds))
 
     def wait_until(self, condition):
-        """Run the event loop until something holds."""
+        """Run the event loop until the condition is true."""
         deadline = time.monotonic() + 20
         while not (found := condition()):
             assert time.monotonic() < deadline
@@ -308,8 +308,8 @@ class TestLiveness:
         assert child.stdout.readline() == "ready\n"
         return child
 
-    def test_an_end_is_noticed_with_its_code(self):
-        """The process is a zombie for a moment; that is when its status can be read by others."""
+    def test_an_exit_is_detected_with_its_code(self):
+        """Other processes can read the exit status only while the process is a zombie."""
         monitor = self.monitor()
         code = "import sys; sys.stdin.read(); sys.exit(7)"
         child = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE)
@@ -320,8 +320,8 @@ class TestLiveness:
         child.wait()
         assert exit_status(child.pid) == "ended"
 
-    def test_an_end_is_felt_before_the_memory_is_freed(self, memory: str):
-        """Seen by the flags of the threads: at that moment the kernel has not closed the process's files."""
+    def test_an_exit_is_detected_before_the_memory_is_freed(self, memory: str):
+        """The thread flags reveal the exit before the kernel has closed the process's files."""
         reader = ProgressReader(memory)
         code = f"""if True:
             from ftkit.keeper.progress import ProgressWriter
@@ -340,7 +340,7 @@ class TestLiveness:
 
         monitor = self.monitor(on_end=on_end, freeze_grace=1, mutex=reader.mutex)
         monitor.add(0, child.pid)
-        self.run(0.7)  # the keeper has come to wait for it, once in vain
+        self.run(0.7)  # By now the monitor is waiting on the mutex and has timed out once.
         assert not self.seen
         child.kill()
         self.wait_until(lambda: self.seen)
@@ -351,7 +351,7 @@ class TestLiveness:
         assert open_then == [True]
         reader.close()
 
-    def test_a_thread_that_ends_is_no_process_that_ends(self, memory: str):
+    def test_a_thread_exit_is_not_mistaken_for_a_process_exit(self, memory: str):
         reader = ProgressReader(memory)
         code = f"""if True:
             import threading
@@ -373,7 +373,7 @@ class TestLiveness:
         child.communicate()
         reader.close()
 
-    def test_a_stop_is_told_after_the_grace_and_its_end_too(self):
+    def test_a_suspension_is_reported_after_the_grace_period_and_so_is_the_resume(self):
         monitor = self.monitor()
         child = subprocess.Popen(["sleep", "30"])
         monitor.add(0, child.pid)
@@ -386,7 +386,7 @@ class TestLiveness:
         assert self.seen == [(0, True), (0, False), (0, "SIGKILL")]
         child.wait()
 
-    def test_who_computes_for_too_long_is_hung_and_who_waits_is_not(self):
+    def test_computing_too_long_is_a_hang_but_waiting_for_peers_is_not(self):
         progress = {
             0: RankProgress(mark=5, phase=StepPhase.COMPUTE),
             1: RankProgress(mark=5, phase=StepPhase.VOTING, pending=1),
