@@ -1,4 +1,4 @@
-// As much of CUDA's runtime as torch calls. A device's memory is the host's; kernels.py computes in it.
+// The part of the CUDA runtime that torch calls. Device memory is host memory, on which kernels.py computes.
 #include <cstdlib>
 #include <cstring>
 #include <map>
@@ -19,7 +19,7 @@ struct Event { Done done; };
 struct PointerAttributes { int kind, device; const void *on_device, *on_host; };
 struct Properties { char name[256], uuid[32]; size_t memory; char unused[64]; int major, minor; };
 
-// Never freed: torch still calls while the process ends.
+// Never freed: torch still makes calls while the process exits.
 auto& lock = *new std::recursive_mutex;
 auto& blocks = *new std::map<const char*, Block, std::greater<>>;
 auto& streams = *new std::map<int, std::vector<Stream*>>;
@@ -101,7 +101,7 @@ int cudaDeviceSynchronize() {
   return SUCCESS;
 }
 
-// -- kernels: one that kernels.py has not replaced is an error, not a wrong number
+// -- kernels: a kernel that kernels.py has not replaced fails instead of giving a wrong result
 
 int cudaLaunchKernel() { return last_error = NO_KERNEL; }
 int __cudaLaunchKernel() { return last_error = NO_KERNEL; }

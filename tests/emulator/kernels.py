@@ -1,7 +1,7 @@
-"""Put torch's kernels for the CPU in place of those for CUDA; torch calls `install` when it is imported.
+"""Replace torch's CUDA kernels with its CPU kernels; torch calls `install` when it is imported.
 
-A kernel waits for what its stream was given before, and for no other stream. Unlike on a GPU the CPU waits
-with it.
+A kernel waits for the earlier work on its own stream, and for no other stream. Unlike on a GPU, the CPU
+blocks during that wait.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ NO_KERNELS = {
     "_efficientzerotensor", "_local_scalar_dense", "_reshape_alias", "as_strided", "empty", "empty_strided",
     "is_set_to", "record_stream", "resize_", "set_", "unfold", "view", "view_as_complex", "view_as_real",
 }  # fmt: skip
-"""These only handle memory, and stay as they are."""
+"""The operators that only manage memory, and that are not replaced."""
 
 CPU = torch.device("cpu")
 _library = torch.library.Library("aten", "IMPL")
 
 
 def on_host(value: Any) -> Any:
-    """Return an argument for the CPU's kernel: a tensor over the same memory."""
+    """Convert an argument for the CPU kernel; a tensor becomes a CPU tensor over the same memory."""
     if isinstance(value, torch.device):
         return CPU
     if not (isinstance(value, torch.Tensor) and value.is_cuda):
@@ -38,7 +38,7 @@ def on_host(value: Any) -> Any:
 
 
 def device_of(name: str, leaves: list[Any]) -> torch.device:
-    """Return where an operator runs; as CUDA's do, it refuses tensors of several devices."""
+    """Return the device on which an operator runs; like CUDA, refuse tensors on different devices."""
     tensors = [x for x in leaves if isinstance(x, torch.Tensor) and (x.is_cuda or x.dim())]
     devices = [x.device for x in tensors] or [x for x in leaves if isinstance(x, torch.device)]
     if len(set(devices)) > 1 and not any(word in name for word in ("copy_", "index")):
@@ -47,7 +47,7 @@ def device_of(name: str, leaves: list[Any]) -> torch.device:
 
 
 def operator(name: str, args: tuple[Any, ...]) -> Any:
-    """Return what to call: a number that stood in for a tensor arrives here as a number again."""
+    """Return the overload to call, since a scalar that stood in for a tensor arrives here as a scalar."""
     first, _, overload = name.partition(".")
     packet = getattr(torch.ops.aten, first)
     has_number = overload == "Tensor" and isinstance(args[-1], int | float)
@@ -55,7 +55,7 @@ def operator(name: str, args: tuple[Any, ...]) -> Any:
 
 
 def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Do what an operator does on a GPU."""
+    """Emulate an operator's behavior on a GPU."""
     leaves = tree_leaves((args, kwargs))
     device = device_of(name, leaves)
     torch.cuda.current_stream(device).synchronize()
@@ -80,11 +80,11 @@ def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
 def install() -> None:
     """Replace the kernel of each operator that has one for CUDA."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # that kernels are replaced
+        warnings.simplefilter("ignore")  # torch warns that kernels are replaced.
         for whole in {*torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"), "aten::copy_"}:
             space, _, name = whole.partition("::")
             if space == "aten" and name.partition(".")[0] not in NO_KERNELS:
-                choice = name == "_fused_sdp_choice"  # attention is made of plain operators then
+                choice = name == "_fused_sdp_choice"  # Attention then uses plain operators.
                 _library.impl(name, (lambda *_, **__: 0) if choice else partial(run, name), "CUDA")
     for fused in ("flash", "mem_efficient", "cudnn"):
         getattr(torch.backends.cuda, f"enable_{fused}_sdp")(False)

@@ -1,7 +1,7 @@
-// As much of NCCL as torch calls, between the processes of one machine. A message is a file.
+// The part of NCCL that torch calls, for the processes of one host. Each message is a file.
 //
-// It is as unforgiving as NCCL may be: nobody is told that a peer has died, a collective that is aborted leaves
-// nonsense in its tensor, and who uses a communicator that is freed ends the process.
+// It is as unforgiving as NCCL can be: no rank is notified when a peer dies, an aborted collective leaves
+// garbage in its tensor, and using a freed communicator terminates the process.
 #include <unistd.h>
 
 #include <algorithm>
@@ -39,7 +39,7 @@ struct Bfloat16 {
   abort();
 }
 
-// A test orders a fault for one process by a file, which is taken away.
+// A test injects a fault into one process by creating a file, which is then removed.
 bool is_ordered(string fault) {
   return unlink((getenv("EMULATED_NETWORK") + ("/" + fault) + "." + to_string(getpid())).c_str()) == 0;
 }
@@ -80,7 +80,7 @@ struct Comm {
     unlink(file.c_str());
   }
 
-  // Each rank gets `num` bytes from each; those for the next rank begin `stride` bytes later.
+  // Each rank gets `num` bytes from every rank; the bytes for the next rank begin `stride` bytes later.
   void exchange(const char* in, size_t stride, char* out, size_t num) {
     for (int peer = 0; peer < size; peer++) send(peer, in + peer * stride, num);
     for (int peer = 0; peer < size; peer++) receive(peer, out + peer * num, num);
@@ -120,7 +120,7 @@ constexpr decltype(&combine<float>) COMBINE[] = {
 
 int launch(Comm* comm, Stream* stream, char* out, size_t num, std::function<void()> kernel) {
   if (comm->used().state != SUCCESS || comm->aborted) return INVALID_USAGE;
-  // The earlier one is let go, or a chain of all that have ever run would stay.
+  // Release the previous operation; otherwise a chain of all past operations would stay alive.
   comm->last = stream_of(stream).add([=, before = comm->last]() mutable {
     if (before.valid()) before.wait();
     before = {};

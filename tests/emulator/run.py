@@ -1,9 +1,9 @@
 """Run a command as if this machine had GPUs: python tests/emulator/run.py [--gpus 4] ftkit bench gpu
 
-It needs a build of torch for CUDA 13, and g++. torch's own code runs as it is: its allocator, its streams,
-autograd's threads, FSDP2, and its classes for NCCL. Only what lies below is replaced: CUDA's runtime
-(cuda.cpp), NCCL (nccl.cpp) and the kernels (kernels.py). That finds wrong calls, tensors on the wrong device,
-results that are read too early, and waits that never end. It says nothing of speed, of drivers, or of NCCL.
+The emulator needs g++ and a torch build for CUDA 13. torch's own code runs unchanged: its allocator, its
+streams, autograd's threads, FSDP2 and its NCCL classes. Only the layers below are replaced: the CUDA runtime
+(cuda.cpp), NCCL (nccl.cpp) and the kernels (kernels.py). This finds wrong calls, tensors on the wrong device,
+results that are read too early, and hangs. It shows nothing about speed, drivers or the real NCCL.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ BUILD = HERE.parents[1] / "build" / "emulator"
 
 
 def build() -> Path:
-    """Compile the library unless it is up to date, and lay the kernels beside it as a plugin of torch's."""
+    """Compile the library unless it is up to date, and install the kernels next to it as a torch plugin."""
     library, plugin = BUILD / "libcuda.so.1", BUILD / "emulated_kernels-0.dist-info"
     if library.exists() and all(p.stat().st_mtime < library.stat().st_mtime for p in HERE.glob("*.*")):
         return library

@@ -1,4 +1,4 @@
-// A CUDA stream: a thread that does what it is given, one after the other, while the caller goes on.
+// A CUDA stream: a thread that runs its queued work in order while the caller continues.
 #pragma once
 
 #include <chrono>
@@ -56,5 +56,5 @@ class Stream {
 // The stream for a handle; a null one means the default stream of this thread's device.
 Stream& stream_of(Stream* handle);
 
-// What all processes call this thread's device, whichever they may see.
+// The ID of this thread's device that all processes share, whichever devices they can see.
 std::string device_name();

@@ -1,4 +1,4 @@
-"""Peers: members of process groups in processes of their own, started once and replaced when they die."""
+"""Fixtures for peers: group members in their own processes, started once and replaced when they die."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import pytest
 
 @dataclass(frozen=True)
 class Answer:
-    """What a peer said to one command."""
+    """A peer's response to one command."""
 
     value: Any
     error: str
@@ -101,7 +101,7 @@ def pool() -> Iterator[list[Peer]]:
 
 @pytest.fixture
 def peers(pool: list[Peer], fork_server: None) -> Callable[[int], list[Peer]]:
-    """Return a function that hands out so many living peers."""
+    """Return a function that provides a given number of live peers."""
 
     def hand_out(number: int) -> list[Peer]:
         for peer in [p for p in pool if not p.is_alive]:

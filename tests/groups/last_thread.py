@@ -1,4 +1,4 @@
-"""End a script while threads of ftkit's are in torch, taking apart what it does not need any more."""
+"""A script that exits while ftkit's threads are inside torch, freeing groups that are no longer needed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ in_torch: list[Session] = []
 
 
 class BusyGloo(ProcessGroupGloo):
-    """A gloo whose destructors take as long as when others have the processors."""
+    """A gloo group whose destructors are as slow as on a busy host."""
 
     def _build(self, attempt: Attempt) -> Session:
         session = super()._build(attempt)
@@ -37,10 +37,11 @@ class BusyGloo(ProcessGroupGloo):
 
 
 class SlowEnd:
-    """Keeps the interpreter from ending before such a thread has come back from torch."""
+    """An object that delays interpreter shutdown until such a thread has returned from torch."""
 
     def __init__(self) -> None:
-        self.busy, self.sleep = in_torch, time.sleep  # the modules will be gone
+        # Keep references, because the modules are gone at shutdown.
+        self.busy, self.sleep = in_torch, time.sleep
 
     def __del__(self) -> None:
         for _ in range(1000):
@@ -50,7 +51,7 @@ class SlowEnd:
 
 def main() -> None:
     group = BusyGloo()
-    for quorum_id in range(2):  # the second one frees what is left of the first
+    for quorum_id in range(2):  # The second configure frees the first session.
         group.configure("127.0.0.1:1", str(quorum_id), 0, 1, timeout_s=30)
     group.close()
     sys.modules["slow end"] = SlowEnd()

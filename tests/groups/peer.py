@@ -1,7 +1,7 @@
-"""A member of process groups in a process of its own, driven by lines of JSON; run as a script.
+"""A script that runs a process group member in its own process, controlled by lines of JSON.
 
-Commands are carried out one after the other on the main thread, except `abort`, which comes from another
-thread as it does in life. Each answer carries the number of its command and the seconds that it took.
+Commands run in order on the main thread, except `abort`, which runs on another thread as it does in real use.
+Each response has the number of its command and the seconds that the command took.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from ftkit.groups.store import RendezvousStore
 
 
 class Member:
-    """What the commands work on: groups, works and tensors by name."""
+    """The groups, works and tensors that the commands operate on, by name."""
 
     def __init__(self) -> None:
         self.groups: dict[str, ProcessGroupGloo] = {}
@@ -78,18 +78,18 @@ class Member:
         self.group(name).send(torch.full((numel,), float(value)), dst).wait()
 
     def part(self, name: str, rank: int) -> None:
-        """Let two members know that both have finished; else the first to abort fails the other."""
+        """Wait until both members have finished; otherwise the first to abort would fail the other."""
         group, tensor = self.group(name), torch.zeros(1)
         (group.recv(tensor, 1) if rank == 0 else group.send(tensor, 0)).wait()
 
     def changes(self, name: str, num: int, **where: Any) -> None:
-        """Form groups anew without an abort, as members do that have agreed to change."""
+        """Reconfigure repeatedly without an abort, as members do after agreeing on a change."""
         for quorum_id in range(num):
             self.configure(name, prefix=f"changes/{quorum_id}", **where)
             assert self.sum(name) == where["size"]
 
     def scribbled_on_after_abort(self, name: str) -> bool:
-        """Abort, look at the tensor, and say whether it changed afterwards."""
+        """Abort, and return whether the tensor changed after the abort."""
         self.group(name).abort()
         before = self.tensors[name].clone()
         until = time.monotonic() + 0.3
@@ -119,7 +119,7 @@ class Member:
         return sorted(took)
 
     def churn(self, name: str, **where: Any) -> int:
-        """Form and abort groups while another thread opens, uses and closes sockets; count what it lost."""
+        """Form and abort groups while another thread uses its own sockets; count that thread's failures."""
         over = threading.Event()
         lost = []
 
@@ -150,9 +150,10 @@ class Member:
         return len(lost)
 
     def break_off(self, name: str, folder: str, num: int, rank: int, **where: Any) -> float:
-        """Form groups of which one member leaves in the middle; return the longest abort in seconds.
+        """Form groups that one member leaves midway, and return the longest abort in seconds.
 
-        Whoever fails first leaves a file, and all abort when they see it, as a keeper would have them do.
+        The first member to fail creates a file, and all members abort when they see it, as they would on a
+        keeper's order.
         """
         longest = 0.0
 
@@ -201,7 +202,7 @@ class Member:
         }
 
     def fork(self) -> int:
-        """Leave a child behind, as a DataLoader worker is when its trainer is killed."""
+        """Fork a child that outlives this process, like a DataLoader worker whose trainer is killed."""
         pid = os.fork()
         if pid == 0:
             signal.pause()
@@ -227,14 +228,14 @@ class Member:
         return [*said, str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))]
 
     def run_program(self) -> int:
-        """Leave a program behind that was started without closing descriptors."""
+        """Start a program that outlives this process, without closing descriptors."""
         return subprocess.Popen(["sleep", "60"], close_fds=False, stdout=subprocess.DEVNULL).pid
 
 
 def main() -> None:
     member = Member()
     inbox: queue.Queue[dict[str, Any]] = queue.Queue()
-    # Children must not hold the pipe to the test open: it reads until its end.
+    # Children must not keep the pipe to the test open, because the test reads until end of file.
     out = os.fdopen(os.dup(1), "w", buffering=1)
 
     def carry_out(command: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Votes over plain sockets: every member reads the same answer, and a failure reaches all at once."""
+"""In a vote over plain sockets, every member gets the same result, and all notice a failure immediately."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def form(store: RendezvousStore, boxes: list[BallotBox], prefix: str) -> None:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 40])
 def test_all_members_read_the_same_answer(store: RendezvousStore, make: Make, size: int) -> None:
-    """Also when the tree has more than one level."""
+    """This also holds when the tree has more than one level."""
     boxes = make(size, 10)
     form(store, boxes, "all")
     for _ in range(3):
@@ -75,7 +75,7 @@ def test_all_members_read_the_same_answer(store: RendezvousStore, make: Make, si
 def test_a_ballot_may_hold_numbers_for_each_of_thousands_of_members(
     store: RendezvousStore, make: Make
 ) -> None:
-    """As greetings do: with 32 members they were refused, so that no larger job could begin."""
+    """The messages at a rendezvous are that large, so a low limit would prevent large jobs from starting."""
     boxes = make(2, 10)
     form(store, boxes, "many")
     num = 2 + 2 * 10_000
@@ -84,8 +84,8 @@ def test_a_ballot_may_hold_numbers_for_each_of_thousands_of_members(
 
 
 @pytest.mark.timing
-def test_abort_frees_a_vote_and_all_the_others(store: RendezvousStore, make: Make) -> None:
-    """Whoever leaves closes its connections: nobody needs to be told by anyone else."""
+def test_abort_ends_the_vote_on_all_members(store: RendezvousStore, make: Make) -> None:
+    """A member that leaves closes its connections, so the others need no separate notification."""
     boxes = make(4, 30)
     form(store, boxes, "a")
 
@@ -106,10 +106,10 @@ def test_abort_frees_a_vote_and_all_the_others(store: RendezvousStore, make: Mak
         boxes[3].highest([1])
 
 
-def test_who_has_the_answer_and_is_stuck_elsewhere_waits_for_nobody(
+def test_a_rank_that_is_stuck_after_the_result_arrived_is_not_reported_as_waiting(
     store: RendezvousStore, make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As in a signal handler, which runs when the call that waited has returned: the keeper must know."""
+    """This happens in a signal handler, which runs after the blocking call returns. The keeper must know."""
     boxes = make(2)
     form(store, boxes, "stuck")
     stuck, go_on = threading.Event(), threading.Event()
@@ -136,8 +136,8 @@ def test_who_has_the_answer_and_is_stuck_elsewhere_waits_for_nobody(
     assert answers == [[5]]
 
 
-def test_who_is_missed_in_a_vote_can_find_out(store: RendezvousStore, make: Make) -> None:
-    """By whom, and how far that one is: it may wait for something that will never come."""
+def test_a_rank_can_detect_that_a_peer_is_waiting_for_its_vote(store: RendezvousStore, make: Make) -> None:
+    """A rank compares its reductions with the waiting peer's, to detect a wait that will never end."""
     boxes = make(2)
     form(store, boxes, "missed")
     for waits, other in (boxes, reversed(boxes), boxes):
@@ -166,7 +166,7 @@ def test_a_late_vote_is_an_error_after_the_time_given(store: RendezvousStore, ma
 def test_members_that_vote_on_different_things_get_an_error_at_once(
     store: RendezvousStore, make: Make, lengths: tuple[int, int]
 ) -> None:
-    """One has ended its training while the other votes: that must not pass for an answer."""
+    """If one member has finished training while the other votes, its message must not count as a vote."""
     boxes = make(2, 30)
     form(store, boxes, "d")
 
@@ -201,8 +201,8 @@ def where_it_listens(store: RendezvousStore, prefix: str) -> tuple[str, int]:
     return split_address(store._rooms[prefix].values["ballots/0"][ballots._TOKEN_BYTES :].decode())
 
 
-def test_a_stranger_takes_nobodys_place(store: RendezvousStore, make: Make) -> None:
-    """Garbage on the listening port is thrown out, and the member that comes later is let in."""
+def test_an_unauthenticated_client_cannot_take_a_members_place(store: RendezvousStore, make: Make) -> None:
+    """Garbage on the listening port is rejected, and the member that connects later is accepted."""
     boxes = make(2, 10)
 
     def root() -> None:
@@ -220,8 +220,8 @@ def test_a_stranger_takes_nobodys_place(store: RendezvousStore, make: Make) -> N
 
 
 @pytest.mark.slow
-def test_strangers_that_say_nothing_hold_up_nobody(store: RendezvousStore, make: Make) -> None:
-    """Read one after the other, each would cost the members the time that it is given."""
+def test_silent_unauthenticated_clients_do_not_delay_the_members(store: RendezvousStore, make: Make) -> None:
+    """If connections were read in turn, each silent one would delay the members by its full timeout."""
     boxes = make(2, 10)
     thread = threading.Thread(target=lambda: boxes[0].configure(store.address, "s", 0, 2, timeout_s=20))
     thread.start()
@@ -234,14 +234,14 @@ def test_strangers_that_say_nothing_hold_up_nobody(store: RendezvousStore, make:
     assert on_all(2, lambda r: boxes[r].highest([r])) == [[1], [1]]
     for stranger in strangers:
         stranger.settimeout(10)
-        with contextlib.suppress(ConnectionResetError):  # what it said was not read to the end
+        with contextlib.suppress(ConnectionResetError):  # The server closed the connection with unread data.
             while stranger.recv(100):
                 pass
         stranger.close()
 
 
 @pytest.mark.slow
-def test_sockets_stay_flat_over_many_quorums(store: RendezvousStore, make: Make) -> None:
+def test_sockets_do_not_leak_over_many_quorums(store: RendezvousStore, make: Make) -> None:
     boxes = make(3, 10)
     form(store, boxes, "first")
     before = len(os.listdir("/proc/self/fd")), threading.active_count()
@@ -250,7 +250,7 @@ def test_sockets_stay_flat_over_many_quorums(store: RendezvousStore, make: Make)
         form(store, boxes, f"e{quorum_id}")
         for box in last:
             box.close()
-    # The store closes its ends of the last connections when it has read that they are over.
+    # The store closes its ends of the last connections only after it has read end of file.
     wait_until(lambda: len(os.listdir("/proc/self/fd")) <= before[0] + 2, what="sockets were closed")
     assert threading.active_count() <= before[1] + 1
 
@@ -273,7 +273,7 @@ time.sleep(60)
 def test_the_death_of_a_peer_is_known_at_once_although_its_child_lives(
     store: RendezvousStore, make: Make
 ) -> None:
-    """A forked child holds no end of the connections."""
+    """A forked child does not keep the connections open."""
     with subprocess.Popen(
         [sys.executable, "-c", PEER, store.address], stdout=subprocess.PIPE, start_new_session=True
     ) as peer:

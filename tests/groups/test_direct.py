@@ -1,4 +1,4 @@
-"""Small sums in one round."""
+"""Test the sum of a small tensor in one round."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.groups.ranks import in_a_group
 
 
 @pytest.mark.parametrize("size", [2, 5])
-def test_all_ranks_get_the_bits_of_a_sum_in_the_order_of_ranks(size: int) -> None:
+def test_all_ranks_get_exactly_the_sum_in_rank_order(size: int) -> None:
     kinds = [(70, torch.float32), (70, torch.bfloat16), (3, torch.complex64)]
     given = [torch.randn(size, count, dtype=dtype) for count, dtype in kinds]
 

@@ -1,4 +1,4 @@
-"""Real members in real processes: they are killed, frozen and held up, and the others must go on."""
+"""Members in real processes are killed, frozen or delayed, and the other members must continue."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from ftkit.groups.store import RendezvousStore
 from tests.timing import limit
 
 PROMPT_S = 1.0
-"""The bound for what must happen immediately. The timeouts that must not be waited for are 20 s or more."""
+"""The time limit for events that must be immediate. The timeouts that must not expire are 20 s or more."""
 
 Peers = Callable[[int], list[Any]]
 _names = iter(range(10**6))
@@ -62,7 +62,7 @@ def totals(members: list[Any], name: str = "data", **arguments: Any) -> list[flo
 
 
 def test_a_timeout_may_be_given_as_torch_and_torchft_do() -> None:
-    """A script that moves over keeps its line; none at all means a minute."""
+    """A ported script can keep its argument. The default is one minute."""
     for given, seconds in (
         ({}, 60.0),
         ({"timeout": timedelta(seconds=30)}, 30.0),
@@ -93,20 +93,21 @@ def test_members_form_a_group_and_reduce(peers: Peers, store: RendezvousStore, s
     assert totals(members) == [size] * size
 
 
-def test_gloos_thread_interrupts_nobody(peers: Peers, store: RendezvousStore) -> None:
-    """It would spin for what those hold whom it has interrupted, until the scheduler's next tick."""
+def test_gloos_thread_does_not_preempt_other_threads(peers: Peers, store: RendezvousStore) -> None:
+    """gloo's thread would spin on the locks of the threads that it preempted, until the next tick."""
     form(members := peers(2), store.address)
     policies = []
     for task in Path(f"/proc/{members[0].pid}/task").iterdir():
         with suppress(OSError):  # that thread has ended
             policies.append(os.sched_getscheduler(int(task.name)))
-    assert os.SCHED_BATCH in policies  # whose it is cannot be told everywhere: torch 2.7 names no threads
+    # The thread cannot always be identified, because torch 2.7 does not name its threads.
+    assert os.SCHED_BATCH in policies
 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_all_survivors_are_freed_when_one_is_killed(peers: Peers, store: RendezvousStore) -> None:
-    """gloo itself frees only the neighbours in the ring; rank 2 of 4 is not one of rank 0."""
+def test_all_survivors_are_unblocked_when_one_member_is_killed(peers: Peers, store: RendezvousStore) -> None:
+    """gloo itself unblocks only the neighbors in the ring, and rank 2 of 4 is not a neighbor of rank 0."""
     members = peers(4)
     form(members, store.address)
     survivors = [members[0], members[1], members[3]]
@@ -124,7 +125,7 @@ def test_all_survivors_are_freed_when_one_is_killed(peers: Peers, store: Rendezv
 
 
 @pytest.mark.timing
-def test_a_frozen_peer_holds_nobody_up(peers: Peers, store: RendezvousStore) -> None:
+def test_a_frozen_peer_does_not_block_the_others(peers: Peers, store: RendezvousStore) -> None:
     """The frozen peer's connections stay open: no error would come before the timeout."""
     members = peers(3)
     form(members, store.address)
@@ -181,13 +182,14 @@ def test_an_aborted_collective_no_longer_writes(peers: Peers, store: RendezvousS
 def test_abort_ends_a_large_collective_at_any_moment(
     peers: Peers, store: RendezvousStore, pause_s: float
 ) -> None:
-    """gloo does not tell an operation whose message is half received that its connection is gone."""
+    """gloo does not notify an operation with a partly received message that its connection is gone."""
     members = peers(2)
     form(members, store.address)
     for peer in members:
         peer.ask("start", name="data", numel=10_000_000)
     waits = [peer.tell("wait", name="data") for peer in members]
-    threading.Event().wait(pause_s)  # the moment itself, not a condition
+    # The pause chooses the moment of the abort; there is no condition to wait for.
+    threading.Event().wait(pause_s)
     assert members[0].tell("abort", name="data")().took_s < limit(PROMPT_S)
     assert waits[0](PROMPT_S).error in {"Aborted", ""}
     assert members[1].tell("abort", name="data")().took_s < limit(PROMPT_S)
@@ -196,7 +198,7 @@ def test_abort_ends_a_large_collective_at_any_moment(
 
 @pytest.mark.timing
 def test_abort_ends_a_half_received_message(peers: Peers, store: RendezvousStore) -> None:
-    """A heal by send and recv moves gigabytes; its source may freeze in the middle."""
+    """A state transfer by send and recv moves gigabytes, and its source may freeze midway."""
     members = peers(2)
     form(members, store.address)
     members[0].ask("start_recv", name="data", src=1, numel=50_000_000)
@@ -213,8 +215,10 @@ def test_abort_ends_a_half_received_message(peers: Peers, store: RendezvousStore
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_abort_ends_though_gloo_cannot_read_on(peers: Peers, store: RendezvousStore, tmp_path: Path) -> None:
-    """One that fails in the middle of a neighbour's message leaves a connection that never closes."""
+def test_abort_returns_even_if_gloo_stops_reading_a_connection(
+    peers: Peers, store: RendezvousStore, tmp_path: Path
+) -> None:
+    """A rank that fails in the middle of a neighbor's message leaves a connection that never closes."""
     members = peers(5)
     where = {"store": store.address, "size": len(members), "folder": str(tmp_path), "num": 40}
     answers = [peer.tell("break_off", name="data", rank=rank, **where) for rank, peer in enumerate(members)]
@@ -224,8 +228,8 @@ def test_abort_ends_though_gloo_cannot_read_on(peers: Peers, store: RendezvousSt
         assert said.value < limit(PROMPT_S)
 
 
-def test_what_has_been_reduced_is_let_go(store: RendezvousStore) -> None:
-    """Who asks for futures must not keep the tensors of all steps until the quorum ends."""
+def test_reduced_tensors_are_released(store: RendezvousStore) -> None:
+    """Using futures must not keep the tensors of all steps alive until the quorum ends."""
     with ProcessGroupGloo() as one, ProcessGroupGloo() as other:
         place = {"store": store.address, "prefix": "p", "size": 2, "timeout_s": 10}
         thread = threading.Thread(target=one.configure, kwargs=place | {"rank": 0})
@@ -241,12 +245,12 @@ def test_what_has_been_reduced_is_let_go(store: RendezvousStore) -> None:
         wait_until(lambda: not any(reference() is not None for reference in left))
 
 
-def test_a_race_with_what_ended_meanwhile_waits_for_nothing() -> None:
-    """Who forgets the collectives that have ended must not wait for the next one, which is in flight."""
+def test_pruning_does_not_block_when_a_collective_ends_concurrently() -> None:
+    """Pruning completed collectives must not wait for the next collective, which is still running."""
 
     class Ended(Work):
         def is_completed(self) -> bool:
-            session.ended(self)  # as gloo's thread does, in this very moment
+            session.ended(self)  # gloo's thread may do this at exactly this moment.
             return True
 
         def wait(self, timeout: timedelta | None = None) -> bool:
@@ -269,8 +273,10 @@ def test_a_race_with_what_ended_meanwhile_waits_for_nothing() -> None:
         session.pending.clear()
 
 
-def test_a_planned_change_fails_nobodys_last_collective(peers: Peers, store: RendezvousStore) -> None:
-    """All read in one vote that they will change; the fastest must not cut off those still reading it."""
+def test_a_planned_change_does_not_fail_any_members_last_collective(
+    peers: Peers, store: RendezvousStore
+) -> None:
+    """Members agree on a change in one vote, and the fastest must not disconnect those still receiving it."""
     members = peers(3)
     answers = [
         peer.tell("changes", name="data", num=15, store=store.address, rank=rank, size=3)
@@ -284,7 +290,7 @@ def test_a_planned_change_fails_nobodys_last_collective(peers: Peers, store: Ren
 
 
 def test_foreign_sockets_are_left_alone(peers: Peers, store: RendezvousStore) -> None:
-    """The process has other connections, opened and closed by other threads in the same moments."""
+    """Other threads of the process open and close unrelated connections at the same time."""
     members = peers(2)
     answers = [
         peer.tell("churn", name="data", store=store.address, rank=rank, size=2)
@@ -325,7 +331,7 @@ def test_two_groups_of_one_process_are_independent(peers: Peers, store: Rendezvo
 
 
 @pytest.mark.timing
-def test_the_error_names_the_peer_that_did_not_come(peers: Peers, store: RendezvousStore) -> None:
+def test_the_error_names_the_peer_that_did_not_join(peers: Peers, store: RendezvousStore) -> None:
     (peer,) = peers(1)
     answer = peer.tell(
         "configure", name="data", store=store.address, prefix="nobody", rank=0, size=3, timeout_s=0.5
@@ -349,8 +355,8 @@ def test_abort_ends_the_wait_for_a_peer_that_never_comes(peers: Peers, store: Re
 
 
 @pytest.mark.timing
-def test_abort_ends_the_wait_for_a_peer_that_breaks_off_while_connecting(peers: Peers) -> None:
-    """gloo then waits for the peer to call, and there is no connection yet that could be cut."""
+def test_abort_ends_the_wait_for_a_peer_that_fails_while_connecting(peers: Peers) -> None:
+    """gloo then waits for the peer to connect, and there is no connection yet to shut down."""
     (peer,) = peers(1)
     with RendezvousStore() as store:
         threads = peer.ask("usage")["threads"]
@@ -359,7 +365,7 @@ def test_abort_ends_the_wait_for_a_peer_that_breaks_off_while_connecting(peers: 
         link.join("x", 1, 2, time.monotonic() + 20)
         ours = link.get("0/0")
         assert b"\x7f\x00\x00\x01" in ours
-        # A peer with a higher address is the one that calls: this one never will.
+        # The peer with the higher address is the one that connects, and this peer never will.
         link.set("0/1", ours.replace(b"\x7f\x00\x00\x01", b"\x7f\x00\x00\x02"))
         with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet: it waits, as it should
             configuring(0.2)
@@ -443,7 +449,7 @@ def test_a_dead_members_orphans_do_not_hide_its_death(
 
 @pytest.mark.slow
 def test_a_dead_hosts_orphans_do_not_keep_its_store_open(peers: Peers) -> None:
-    """Else the others would connect to a store that nobody serves, and wait."""
+    """Otherwise the other members would connect to a store that no process serves, and wait."""
     peer, host = peers(2)
     address = host.ask("host")
     orphan = host.ask("fork")
@@ -458,7 +464,7 @@ def test_a_dead_hosts_orphans_do_not_keep_its_store_open(peers: Peers) -> None:
 
 @pytest.mark.slow
 def test_a_forked_child_cannot_harm_its_parents_group(peers: Peers, store: RendezvousStore) -> None:
-    """In a child torch's threads do not exist: freeing the group must neither hang nor cut the parent off."""
+    """torch's threads do not exist in a child; freeing the group must not hang or disconnect the parent."""
     members = peers(2)
     form(members, store.address)
     assert members[0].tell("fork_and_say", name="data")(10.0).value == ["GroupError", "False", "0"]
@@ -466,7 +472,7 @@ def test_a_forked_child_cannot_harm_its_parents_group(peers: Peers, store: Rende
 
 
 @pytest.mark.slow
-def test_many_quorums_leave_nothing_behind(peers: Peers) -> None:
+def test_nothing_leaks_over_many_quorums(peers: Peers) -> None:
     """Membership changes for weeks on end; a leak of one thread per quorum would end the job."""
     members = peers(2)
     address = members[0].ask("host")

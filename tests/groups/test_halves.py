@@ -1,4 +1,4 @@
-"""Reductions in which who waits computes: an abort must end that, too."""
+"""In a two-phase reduction the waiting thread computes, and an abort must stop that computation too."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.groups.ranks import in_a_group
 
 
 class Slow(HalvedWork):
-    """Adds one between its halves, when the test lets it."""
+    """A reduction that adds one between its phases, when the test allows it."""
 
     def __init__(self, group: ProcessGroupGloo, tensor: torch.Tensor) -> None:
         super().__init__(group, tensor)
@@ -49,7 +49,7 @@ def test_nothing_is_written_after_an_abort() -> None:
     assert in_a_group(1, abort_first) == [0]
 
 
-def test_an_abort_waits_for_who_is_writing() -> None:
+def test_an_abort_waits_for_a_thread_that_is_writing() -> None:
     def abort_meanwhile(group: ProcessGroupGloo) -> bool:
         work = Slow(group, torch.zeros(1))
         with ThreadPoolExecutor() as pool:
@@ -62,8 +62,8 @@ def test_an_abort_waits_for_who_is_writing() -> None:
     assert in_a_group(1, abort_meanwhile) == [True]
 
 
-def test_of_two_that_wait_one_computes() -> None:
-    """The training thread may end its backward pass just when the salvager has started all again."""
+def test_only_one_of_two_waiting_threads_computes() -> None:
+    """The training thread may finish its backward pass just as the retry thread restarts the reductions."""
 
     def wait_twice(group: ProcessGroupGloo) -> float:
         work = Slow(group, tensor := torch.zeros(1))

@@ -1,4 +1,4 @@
-"""NCCL groups: on a stand-in with torch's timing; `test_nccl_on_gpu.py` has the real classes."""
+"""Test NCCL groups on a stand-in with torch's timing; `test_nccl_on_gpu.py` uses the real classes."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ SHORT = timedelta(seconds=0.03)
 LONG = timedelta(seconds=15)
 
 
-def test_who_waits_for_a_short_time_leaves_the_collective_alone(pair: Pair) -> None:
+def test_a_wait_that_times_out_leaves_the_collective_running(pair: Pair) -> None:
     """torch's own `wait(timeout)` would have aborted the communicator."""
     tensors = [torch.ones(3), torch.ones(3)]
     works = [group.allreduce(tensor) for group, tensor in zip(pair.groups, tensors, strict=True)]
@@ -84,7 +84,7 @@ def test_who_waits_for_a_short_time_leaves_the_collective_alone(pair: Pair) -> N
     assert torch.equal(tensors[0], torch.full((3,), 2.0))
 
 
-def test_a_wait_without_a_limit_does_not_stop_the_cpu(pair: Pair) -> None:
+def test_a_wait_without_a_timeout_does_not_block_the_cpu(pair: Pair) -> None:
     """The current stream waits, so that what is launched next runs after the collective."""
     works = [group.allreduce(torch.ones(3)) for group in pair.groups]
     assert works[0].wait()
@@ -93,7 +93,7 @@ def test_a_wait_without_a_limit_does_not_stop_the_cpu(pair: Pair) -> None:
     works[0].wait(LONG)
 
 
-def test_a_barrier_stops_the_cpu(pair: Pair) -> None:
+def test_a_barrier_blocks_the_cpu(pair: Pair) -> None:
     barriers = [group.barrier() for group in pair.groups]
     assert not barriers[0].is_completed()
     threading.Timer(0.05, nccl_stand_in.device.finish, (2,)).start()
@@ -101,8 +101,8 @@ def test_a_barrier_stops_the_cpu(pair: Pair) -> None:
     assert barriers[0].is_completed()
 
 
-def test_a_collective_that_was_aborted_has_not_ended_well(pair: Pair) -> None:
-    """torch says of an aborted one that it is completed, and its wait() succeeds."""
+def test_an_aborted_collective_does_not_count_as_successful(pair: Pair) -> None:
+    """torch reports an aborted collective as completed, and its wait() succeeds."""
     works = [group.allreduce(torch.ones(3)) for group in pair.groups]
     pair.groups[0].abort("a peer is gone")
     assert works[0].is_completed()
@@ -130,7 +130,7 @@ def test_the_members_meet_again_after_an_abort(pair: Pair) -> None:
 def test_a_collective_that_ends_too_late_fails_the_group_and_frees_the_device(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else who reads a result would wait for a dead peer for ever."""
+    """Otherwise a thread that reads the result would wait forever for a dead peer."""
     monkeypatch.setattr(nccl_stand_in, "device", nccl_stand_in.Device())
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
     pair = Pair(timeout_s=0.5)
@@ -144,7 +144,7 @@ def test_a_collective_that_ends_too_late_fails_the_group_and_frees_the_device(
 
 
 def test_an_error_of_the_network_fails_the_group_but_not_the_process(pair: Pair) -> None:
-    """torch's watchdog would end it, so the group is made without one; groups of others keep theirs."""
+    """torch's watchdog would kill the process, so this group has none; other groups keep theirs."""
     assert os.environ.get(torch_nccl.NO_WATCHDOG, "0") == "0"
     work = pair.groups[0].allreduce(torch.ones(3))
     inner = work._inner
@@ -179,10 +179,8 @@ def test_an_abort_ends_a_rendezvous_whose_peer_does_not_launch(pair: Pair) -> No
     assert len(over) == 2, "long before the 30 s that the rendezvous could have taken"
 
 
-def test_a_communicator_that_does_not_form_is_left_behind(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """To abort it would hang until torch gives up, and an abort that hangs ends the process."""
+def test_a_communicator_that_does_not_form_is_abandoned(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Aborting it would hang until torch times out, and a hanging abort terminates the process."""
     forming, gives_up, aborted = threading.Event(), threading.Event(), threading.Event()
 
     class Forming(nccl_stand_in.ProcessGroupNCCL):

@@ -1,4 +1,4 @@
-"""torch's own classes for NCCL under the faults that they handle worst."""
+"""Test torch's real NCCL classes under the faults that they handle worst."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Member:
 
 
 def in_a_group(place: Place, _: object, case: Any, store: str, folder: Path) -> Any:
-    """Run a case; then the first two must be able to go on."""
+    """Run a case, and check that the first two members can continue afterwards."""
     member = Member(place.group, store, folder)
     with member.group:
         member.meet(3)
@@ -102,7 +102,7 @@ def many_steps(member: Member) -> None:
     wait_until(lambda: torch.cuda.memory_allocated() - before < 2**20)
 
 
-def test_steps_and_quorums_keep_no_memory(run: Any) -> None:
+def test_steps_and_quorums_leak_no_memory(run: Any) -> None:
     assert all(run(many_steps))
 
 
@@ -135,7 +135,7 @@ def test_an_error_of_the_network_fails_the_group_but_not_the_process(run: Any) -
 
 
 def test_replicas_on_one_gpu_are_told_what_to_do(tmp_path: Path) -> None:
-    """So it is when a script says `model.cuda()`, and is launched several times on one machine."""
+    """This happens when a script calls `model.cuda()` and is launched several times on one host."""
     with closing(RendezvousStore()) as store, ThreadPoolExecutor() as pool:
         members = [Member(rank, store.address, tmp_path) for rank in range(2)]
         told = [str(attempt.exception()) for attempt in [pool.submit(m.meet, 2) for m in members]]

@@ -1,4 +1,4 @@
-"""Sums that travel as small integers: their error, their size, and equal bits everywhere."""
+"""Test quantized sums: their error, their size, and that all ranks get identical results."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def coded(codec: Codec, values: torch.Tensor) -> torch.Tensor:
 @given(seed=st.integers(0, 10**6), blocks=st.integers(1, 5), exponent=st.integers(-35, 37))
 @pytest.mark.slow
 def test_the_error_is_at_most_half_a_step(codec: Codec, seed: int, blocks: int, exponent: int) -> None:
-    """Of a block's own scale, whatever the magnitude; zeros stay zeros."""
+    """The step is each block's own scale, whatever the magnitude. Zeros stay zeros."""
     generator = torch.Generator().manual_seed(seed)
     values = torch.randn(blocks * codec.block, generator=generator) * 10.0**exponent
     values[torch.rand(values.shape, generator=generator) < 0.3] = 0.0
@@ -51,7 +51,7 @@ def test_large_tensors_are_coded_in_slices(codec: Codec) -> None:
 @codecs
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_all_ranks_read_the_same_bits(codec: Codec, size: int) -> None:
-    """Near the true sum of what was sent; and each rank knows what it has sent itself."""
+    """The result is close to the true sum of what was sent, and each rank knows its own contribution."""
     count = 10_007
     given = [torch.randn(count, generator=torch.Generator().manual_seed(r)) for r in range(size)]
 
@@ -73,7 +73,7 @@ def test_all_ranks_read_the_same_bits(codec: Codec, size: int) -> None:
     assert num_bytes[0] <= 2 * (size - 1) / size * per_value * (count + size * codec.block)
 
 
-def test_several_in_flight_end_one_after_the_other() -> None:
+def test_several_pending_sums_complete_in_order() -> None:
     def reduce(group: ProcessGroupGloo) -> list[float]:
         tensors = [torch.full((300,), float(i)) for i in range(4)]
         works = [QuantizedWork(group, t, INT8) for t in tensors]
@@ -96,7 +96,7 @@ def test_a_rank_that_has_gone_is_an_error() -> None:
     assert isinstance(waiting, GroupError)
 
 
-def test_the_names_of_the_codecs() -> None:
+def test_should_quantize_selects_a_codec_by_name() -> None:
     assert [codec_of(q) for q in (False, True, "int8", "int4")] == [None, INT8, INT8, INT4]
     with pytest.raises(ConfigError, match="'fp8'"):
         codec_of("fp8")  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Which machines do not answer; told by real sockets."""
+"""Test the detection of unreachable hosts with real sockets."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ftkit.groups.reach import unreachable
 
 
 def test_only_silence_counts_as_unreachable() -> None:
-    """A full queue of callers looks like a machine that is gone: nobody answers a new one."""
+    """A listener with a full backlog looks like a dead host, because new connections get no response."""
     with contextlib.ExitStack() as stack:
         heard = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         silent = stack.enter_context(socket.socket())
@@ -31,7 +31,7 @@ def test_only_silence_counts_as_unreachable() -> None:
         assert unreachable(addresses, 0.3) == ("silent",)
 
 
-def test_nobody_is_waited_for_when_all_answer() -> None:
+def test_the_probe_returns_early_when_all_hosts_respond() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         begun = time.monotonic()
         assert unreachable({"a": f"127.0.0.1:{server.getsockname()[1]}"}, 30.0) == ()

@@ -1,4 +1,4 @@
-"""Sums over groups that divide the same tensors in different ways."""
+"""Test sums across replica groups that shard the same tensors differently."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from transport.state.boxes import Box
 
 SHAPES = ((7, 5), (3,), (4, 6))
 GROUPS = (range(2), range(2, 5), range(5, 6))
-"""The places of the ranks of three groups."""
+"""The positions of the ranks of three groups."""
 
 
 def rows(shape: tuple[int, ...], rank: int, ranks: int, dim: int = 0) -> Box:
-    """Return the part of a rank as FSDP2 cuts it; the last ranks may have nothing."""
+    """Return a rank's shard as FSDP2 computes it; the last ranks may have empty shards."""
     step = -(-shape[dim] // ranks)
     start, stop = (min(at * step, shape[dim]) for at in (rank, rank + 1))
     return Box(
@@ -30,7 +30,7 @@ def rows(shape: tuple[int, ...], rank: int, ranks: int, dim: int = 0) -> Box:
 
 
 def boxes(rank: int) -> list[Box]:
-    """The second group divides the last tensor by columns, and has copies of the second one."""
+    """The second group shards the last tensor by columns, and replicates the second tensor."""
     group = next(group for group in GROUPS if rank in group)
     place, size = rank - group.start, len(group)
     found = [rows(shape, place, size) for shape in SHAPES]
@@ -52,7 +52,7 @@ def test_each_rank_gets_its_part_of_one_sum_with_equal_bits() -> None:
         mine = shares(group.rank)
         own = given[mine.plane.group]
         works, found = [], []
-        for numbers in ([2, 1], [0]):  # several buckets, each with another group that adds up
+        for numbers in ([2, 1], [0]):  # Use several buckets, each summed by a different group.
             cuts = [own[n][boxes(group.rank)[n].within(Box((0,) * own[n].dim(), SHAPES[n]))] for n in numbers]
             flat = torch.cat([cut.reshape(-1) for cut in cuts])
             views = [
@@ -79,7 +79,7 @@ def test_each_rank_gets_its_part_of_one_sum_with_equal_bits() -> None:
 
 
 def test_a_group_that_does_not_hold_the_whole_model_is_refused() -> None:
-    """Its gradients would count in some places and not in others."""
+    """Its gradients would count for some elements and not for others."""
     held = [boxes(rank) for rank in range(6)]
     held[0][0] = Box((0, 0), (2, 5))
     with pytest.raises(GroupError, match="do not hold the same model"):

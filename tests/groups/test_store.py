@@ -1,4 +1,4 @@
-"""The store at which members meet."""
+"""Test the rendezvous store."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from transport import net
 
 
 def test_the_store_listens_on_its_address_only() -> None:
-    """A store that listens on all interfaces is an open door on a shared network."""
+    """A store that listens on all interfaces would be exposed on a shared network."""
     before = sockets.socket_inodes()
     with RendezvousStore() as store:
         new = [d for d in sockets.open_sockets() if d.inode not in before and sockets.is_listening(d)]
@@ -32,7 +32,7 @@ def test_the_store_listens_on_its_address_only() -> None:
         assert ends == [split_address(store.address)]
 
 
-def test_the_advertised_host_is_what_the_others_are_told() -> None:
+def test_the_address_contains_the_advertised_host() -> None:
     with RendezvousStore("0.0.0.0", advertise="trainer-0.example") as store:
         assert split_address(store.address)[0] == "trainer-0.example"
 
@@ -42,13 +42,13 @@ def test_a_closed_store_leaves_nothing_behind() -> None:
     descriptors, threads = len(os.listdir("/proc/self/fd")), threading.active_count()
     for _ in range(20):
         RendezvousStore().close()
-    deadline = time.monotonic() + 10  # a thread that has ended is on the books for a moment longer
+    deadline = time.monotonic() + 10  # An exited thread stays listed for a moment.
     while len(os.listdir("/proc/self/fd")) > descriptors + 5 or threading.active_count() > threads + 5:
         assert time.monotonic() < deadline, "one of something is left of each store"
         time.sleep(0.01)
 
 
-def test_an_address_that_is_not_ours_is_refused() -> None:
+def test_binding_to_an_address_of_another_host_is_refused() -> None:
     with pytest.raises(ConfigError, match="cannot listen"):
         RendezvousStore("203.0.113.1")
 
@@ -74,8 +74,8 @@ def meet_as(address: str, prefix: str, rank: int, size: int) -> StoreLink:
     return link
 
 
-def test_what_a_member_leaves_behind_is_forgotten_with_the_last_one() -> None:
-    """Whether the rendezvous succeeds or not: its host lives through thousands of them."""
+def test_published_values_are_deleted_when_the_last_member_leaves() -> None:
+    """This holds whether or not the rendezvous succeeds, because a store hosts thousands of them."""
     with RendezvousStore() as store:
         links = [meet(store, "epoch/1", rank, 2) for rank in range(2)]
         assert all(link.wait_all(time.monotonic() + 10) for link in links)
@@ -90,7 +90,7 @@ def test_what_a_member_leaves_behind_is_forgotten_with_the_last_one() -> None:
         assert store.num_keys() == 0
 
 
-def test_a_member_that_gave_up_before_all_came_may_come_again() -> None:
+def test_a_member_that_left_an_incomplete_rendezvous_may_join_again() -> None:
     with RendezvousStore() as store:
         meet(store, "epoch/1", 0, 2).close()
         other = meet(store, "epoch/1", 1, 2)
@@ -105,7 +105,7 @@ def test_a_member_that_gave_up_before_all_came_may_come_again() -> None:
         other.close()
 
 
-def test_members_that_disagree_are_told() -> None:
+def test_a_member_with_a_conflicting_rank_or_size_gets_an_error() -> None:
     with RendezvousStore() as store:
         first = meet(store, "epoch/1", 0, 2)
         for rank, size, problem in ((1, 3, "expects 3 ranks"), (0, 2, "rank 0 has already joined")):
@@ -118,7 +118,7 @@ def test_members_that_disagree_are_told() -> None:
 
 @pytest.mark.parametrize("noise", [b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\1\xc1", b"\0\0\0\2\x91\x01", b"\0"])
 def test_noise_does_no_harm(noise: bytes) -> None:
-    """Port scanners and mistaken clients come by; the members must not notice."""
+    """Port scanners and misdirected clients must not affect the members."""
     with RendezvousStore() as store:
         with socket.create_connection(split_address(store.address)) as stranger:
             stranger.sendall(noise)
@@ -128,8 +128,8 @@ def test_noise_does_no_harm(noise: bytes) -> None:
             link.finish()
 
 
-def test_who_does_not_know_the_token_takes_no_place_and_reads_nothing() -> None:
-    """Prefixes can be guessed; who joins may publish the address that the members then connect to."""
+def test_a_client_without_the_token_can_neither_join_nor_read() -> None:
+    """Prefixes can be guessed, and a client that joins could publish an address that members connect to."""
     with RendezvousStore() as store:
         for address in (without_token(store.address), without_token(store.address) + "#" + "0" * 32):
             with pytest.raises(GroupError, match="its token differs"):
@@ -153,8 +153,8 @@ def test_who_does_not_know_the_token_takes_no_place_and_reads_nothing() -> None:
         (None,),
     ],
 )
-def test_what_is_no_message_costs_its_sender_the_connection_and_nobody_else_anything(message: tuple) -> None:
-    """A size that nobody has, taken at its word, would fill the memory of the trainer that hosts it."""
+def test_an_invalid_message_closes_only_its_senders_connection(message: tuple) -> None:
+    """Trusting an absurd group size would exhaust the memory of the trainer that hosts the store."""
     with RendezvousStore() as store:
         with socket.create_connection(split_address(store.address), 10) as stranger:
             stranger.sendall(net.frame(msgspec.msgpack.encode(message)))
@@ -187,7 +187,7 @@ def test_messages_nested_too_deep_do_not_break_the_store_down() -> None:
         meet(store, "epoch/1", 0, 1).finish()
 
 
-def test_a_crowd_of_strangers_does_not_keep_the_members_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_unauthenticated_clients_do_not_lock_out_the_members(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(net, "MOST_STRANGERS", 64)
     with RendezvousStore() as store, contextlib.ExitStack() as crowd:
         for _ in range(200):
@@ -199,7 +199,7 @@ def test_a_crowd_of_strangers_does_not_keep_the_members_out(monkeypatch: pytest.
             link.finish()
 
 
-def test_a_closed_store_is_an_error_for_those_who_wait() -> None:
+def test_closing_the_store_fails_the_waiting_members() -> None:
     store = RendezvousStore()
     link = meet(store, "epoch/1", 0, 2)
     assert link.missing(time.monotonic() + 10) == [1]
@@ -209,8 +209,8 @@ def test_a_closed_store_is_an_error_for_those_who_wait() -> None:
     link.close()
 
 
-def test_a_descriptor_that_was_recycled_is_not_cut() -> None:
-    """Numbers are reused at once: only the inode tells one socket from the next."""
+def test_a_reused_descriptor_is_not_shut_down() -> None:
+    """Descriptor numbers are reused immediately, so only the inode identifies a socket."""
     first, other = socket.socketpair()
     with other:
         stale = sockets.Descriptor(first.fileno(), os.fstat(first.fileno()).st_ino)

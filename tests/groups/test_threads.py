@@ -1,4 +1,4 @@
-"""A script that has ended in order ends with its own exit code, whatever ftkit's threads are doing."""
+"""A script that finishes normally exits with its own exit code, whatever ftkit's threads are doing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ftkit knows of torch's NCCL groups from reading them: a release that changes it is named here."""
+"""Check ftkit's assumptions about torch's NCCL groups, so that a release that changes one is detected."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HEADERS = Path(torch.__file__).parent / "include" / "torch" / "csrc" / "distribu
 
 
 def read(name: str) -> str:
-    """Return torch's own declarations, which every build brings along, as one line."""
+    """Return torch's C++ declarations, which every build ships, as one line."""
     if not HEADERS.exists():
         pytest.skip("this build of torch brings no headers along")
     return " ".join((HEADERS / name).read_text().replace("//", " ").split())
@@ -27,18 +27,18 @@ def header() -> str:
 
 
 @pytest.mark.skipif(torch.__version__ < "2.15", reason="the newer class is not used with this release")
-def test_the_newer_class_forms_late_and_ends_no_process_unless_it_is_told_to() -> None:
+def test_the_newer_class_supports_lazy_init_and_not_terminating_the_process() -> None:
     declared = read("nccl2/ProcessGroupNCCL.hpp")
     for words in ("lazy_init", "void setTimeout(", torch_nccl.ON_ERROR, "NEVER terminates the process"):
         assert words in declared
 
 
-def test_a_wait_stops_the_cpu_only_with_a_timeout(header: str) -> None:
+def test_a_wait_blocks_the_cpu_only_with_a_timeout(header: str) -> None:
     assert "Same as calling synchronize() for NCCL work if timeout is not set." in header
     assert "it will block the CPU thread until the NCCL work is completed or timed out" in header
 
 
-def test_completion_is_asked_of_the_device_without_waiting(header: str) -> None:
+def test_completion_is_queried_from_the_device_without_waiting(header: str) -> None:
     assert "if the NCCL operation has completed on the GPU in its own NCCL stream. Non-blocking" in header
 
 

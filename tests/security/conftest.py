@@ -1,4 +1,4 @@
-"""Fixtures of the tests that attack."""
+"""Fixtures for the security tests."""
 
 from __future__ import annotations
 

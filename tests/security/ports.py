@@ -1,4 +1,4 @@
-"""Find every port on which a process listens, and treat it as a stranger would."""
+"""Find every port on which a process listens, and send it input as an unauthenticated client."""
 
 from __future__ import annotations
 
@@ -51,10 +51,11 @@ def noises(seed: int) -> Iterable[bytes]:
 
 
 def harass(address: tuple[str, int], seed: int) -> list[socket.socket]:
-    """Send all kinds of noise to a port; return connections that are left open, silent or in mid-word."""
+    """Send invalid input to a port; return connections that are left open, silent or in mid-message."""
     left = []
     for number, noise in enumerate(noises(seed)):
-        with contextlib.suppress(OSError):  # it hangs up, as it should, or is closed by now
+        # The server closes the connection, as it should, or has already shut down.
+        with contextlib.suppress(OSError):
             sock = socket.create_connection(address, timeout=2.0)
             left.append(sock)
             sock.settimeout(0.05)

@@ -1,8 +1,8 @@
-"""The parsers of what others send, each as a function of bytes that must not raise.
+"""Wrap each parser of external input as a function of bytes that must not raise.
 
-What a parser answers to nonsense with (an error that its caller expects) is caught here; anything else that
-comes out would end a thread of a keeper or of a trainer. Run by hypothesis in the tests, for a short time
-and with well-formed beginnings, and by atheris in `scripts/fuzz.py`, for as long as one likes.
+The errors that a parser's caller expects for invalid input are caught here. Any other exception would kill a
+thread of a keeper or a trainer. The tests run these functions briefly under hypothesis, with well-formed
+prefixes, and `scripts/fuzz.py` runs them under atheris for any length of time.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SOON_S = 5.0
 
 
 def say(sock: socket.socket, data: bytes) -> None:
-    """Send this and nothing more, and wait until the server hangs up."""
+    """Send only this data, and wait until the server closes the connection."""
     with contextlib.suppress(OSError):
         sock.sendall(data)
         sock.shutdown(socket.SHUT_WR)
@@ -51,19 +51,19 @@ def _ranks() -> net.Server:
 
 
 def _rank() -> net.Connection:
-    """Connect as a rank does; that fails when the thread that serves them has ended."""
+    """Connect as a rank does, which fails if the serving thread has died."""
     return net.connect("127.0.0.1", _ranks().port, b"token", deadline=time.monotonic() + SOON_S)
 
 
 def greeting(data: bytes) -> None:
-    """Greet a stranger at the keeper's port."""
+    """Send the data as an unauthenticated client's handshake to the keeper's port."""
     with socket.create_connection(("127.0.0.1", _ranks().port), SOON_S) as sock:
         say(sock, data)
     _rank().close()
 
 
 def rank_messages(data: bytes) -> None:
-    """Read what a rank says to its keeper."""
+    """Parse a message from a rank to its keeper."""
     with contextlib.closing(_rank()) as connection:
         say(connection.sock, data)
     _rank().close()
@@ -75,14 +75,14 @@ def _store() -> RendezvousStore:
 
 
 def _member(room: str, size: int) -> StoreLink:
-    """Join as a member does; that fails when the thread that serves them has ended."""
+    """Join as a member does, which fails if the serving thread has died."""
     link = StoreLink(_store().address)
     link.join(room, 0, size, time.monotonic() + SOON_S)
     return link
 
 
 def store_stranger(data: bytes) -> None:
-    """Read what a stranger says to the rendezvous store."""
+    """Parse an unauthenticated client's input to the rendezvous store."""
     with socket.create_connection(split_address(_store().address), SOON_S) as sock:
         say(sock, data)
     assert "room" not in _store()._rooms, "a stranger got in"
@@ -90,7 +90,7 @@ def store_stranger(data: bytes) -> None:
 
 
 def store_member(data: bytes) -> None:
-    """Read what a member says to the rendezvous store."""
+    """Parse a member's message to the rendezvous store."""
     with contextlib.closing(_member("room", 2)) as link:
         assert link._connection is not None
         say(link._connection.sock, data)
@@ -98,7 +98,7 @@ def store_member(data: bytes) -> None:
 
 
 def request_head(data: bytes) -> None:
-    """Read the head of a request to the transport's server."""
+    """Parse the headers of a request to the transport's server."""
     try:
         request = parse_request(data)
     except BadHead:
@@ -121,7 +121,7 @@ def dashboard_host(data: bytes) -> None:
 
 
 def etcd_value(data: bytes) -> None:
-    """Read what somebody has written under the job's prefix, and have the machine react to it."""
+    """Parse a value written under the job's etcd prefix, and feed it to the state machine."""
     keys = JobKeys("job")
     machine = Member("a", "a1", Policy())
     machine.handle(ev.Ready(record=Record(replica_id="a", incarnation="a1")), now=0.0)

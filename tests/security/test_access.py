@@ -1,4 +1,4 @@
-"""Who has neither etcd's credentials nor the job's token can neither join, nor read, nor evict."""
+"""A client with neither etcd's credentials nor the job's token cannot join, read or evict."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ATTEMPTS: dict[str, Callable[[Etcd, JobKeys], object]] = {
 
 @pytest.fixture
 def guarded(auth_server: EtcdServer, job: str) -> Iterator[World]:
-    """A job in an etcd that asks for a password, as docs/operations.md has it."""
+    """A job in an etcd that requires a password, set up as docs/operations.md describes."""
     if "other" not in _users(auth_server):
         for words in (
             ("role", "add", "other"),
@@ -52,7 +52,7 @@ def _users(server: EtcdServer) -> set[str]:
 
 
 @pytest.mark.slow
-def test_without_rights_nothing_of_a_job_can_be_read_or_changed(guarded: World) -> None:
+def test_a_job_cannot_be_read_or_changed_without_credentials(guarded: World) -> None:
     (a,) = guarded.train("a")
     for who, (user, password) in STRANGERS.items():
         settings = EtcdSettings(endpoints=guarded.urls, user=user, password=password)
@@ -68,7 +68,7 @@ def test_without_rights_nothing_of_a_job_can_be_read_or_changed(guarded: World) 
 
 
 @pytest.mark.slow
-def test_without_rights_nobody_joins(guarded: World) -> None:
+def test_a_replica_without_credentials_cannot_join(guarded: World) -> None:
     (a,) = guarded.train("a")
     for intruder, user in (("x", None), ("y", "other:pw"), ("z", "me:guess")):
         refusal = guarded.start(intruder, etcd_user=user).wait("Refused")["value"]
@@ -79,7 +79,7 @@ def test_without_rights_nobody_joins(guarded: World) -> None:
 
 
 @pytest.mark.slow
-def test_without_rights_the_commands_do_nothing(guarded: World, start: Start) -> None:
+def test_the_commands_do_nothing_without_credentials(guarded: World, start: Start) -> None:
     guarded.train("a")
     for words in (("evict", "a"), ("drain", "a"), ("status",)):
         run = start(*words, "--etcd", guarded.urls[0], "--job", guarded.job)
@@ -90,7 +90,9 @@ def test_without_rights_the_commands_do_nothing(guarded: World, start: Start) ->
 
 @pytest.mark.parametrize("token", [None, "a guess"])
 @pytest.mark.slow
-def test_who_reaches_etcd_but_does_not_know_the_token_does_not_join(world: World, token: str | None) -> None:
+def test_a_replica_with_etcd_access_but_without_the_token_cannot_join(
+    world: World, token: str | None
+) -> None:
     world.train("a", token="the token")
     refusal = world.start("x", token=token).wait("Refused")["value"]
     assert refusal["error"] == "JobMismatch"

@@ -1,4 +1,4 @@
-"""Whatever is sent to a parser, it answers or refuses; `scripts/fuzz.py` tries harder and longer."""
+"""Every parser accepts or cleanly rejects any input; `scripts/fuzz.py` tests this more thoroughly."""
 
 from __future__ import annotations
 

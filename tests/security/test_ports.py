@@ -1,4 +1,4 @@
-"""Real ports of real jobs: whoever connects without credentials harms nobody."""
+"""Clients that connect to a real job's ports without credentials do no harm."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ MakeCluster = Callable[..., Cluster]
 
 
 @pytest.mark.slow
-def test_noise_on_every_port_of_a_job_costs_it_nothing(cluster: MakeCluster, etcd_url: str) -> None:
-    """Trainers, their keepers, their stores and transports: all that listens is tried, while they train."""
+def test_invalid_input_on_every_port_does_not_affect_a_job(cluster: MakeCluster, etcd_url: str) -> None:
+    """Every listening port of the trainers, keepers, stores and transports is tested during training."""
     c = cluster(etcd_url)
     groups = c.start_all(2)
     pids = [pid for g in groups for pid in (g.process.pid, g.keeper_pid())]

@@ -1,4 +1,4 @@
-"""No secret in a log, in the arguments of a process, or in what a command prints."""
+"""No secret appears in a log, in a process's arguments, or in a command's output."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def command_lines() -> str:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_secrets_are_told_to_nobody(auth_server: EtcdServer, job: str, start: Start) -> None:
-    """etcd's password, the job's token, the stores' keys; with all logs at their most talkative."""
+def test_secrets_are_never_disclosed(auth_server: EtcdServer, job: str, start: Start) -> None:
+    """This covers etcd's password, the job's token and the stores' tokens, with the most verbose logging."""
     ctl(auth_server, "--user=root:pw", "user", "add", f"talker:{PASSWORD}")
     ctl(auth_server, "--user=root:pw", "user", "grant-role", "talker", "trainer")
     env = {

@@ -1,4 +1,4 @@
-"""Transports on loopback that are closed whatever happens, and a way to compare states bit for bit."""
+"""Fixtures for loopback transports that are always closed, and a bit-for-bit comparison of states."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def make_transport() -> Iterator[Callable[..., HTTPTransport]]:
     made: list[HTTPTransport] = []
 
     def make(**settings: Any) -> HTTPTransport:
-        # By the network stack, as between machines, unless a test wants it otherwise.
+        # Use the network stack, as between hosts, unless the test asks for direct memory access.
         transport = HTTPTransport(**{"token": "secret", "same_host": False, **settings})
         made.append(transport)
         return transport
@@ -91,5 +91,5 @@ def same(a: Any, b: Any, path: str = "") -> None:
 
 @pytest.fixture(scope="session")
 def assert_same() -> Callable[[Any, Any], None]:
-    """Compare two states: types, order of keys, bits of tensors and floats."""
+    """Assert that two states have the same types, key order, and bits in their tensors and floats."""
     return same

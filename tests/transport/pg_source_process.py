@@ -1,4 +1,4 @@
-"""A source in a gloo group, in a process of its own, that is killed when it has sent a few buckets."""
+"""A source process in a gloo group that is killed after it has sent a few buckets."""
 
 from __future__ import annotations
 

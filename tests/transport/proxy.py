@@ -1,4 +1,4 @@
-"""A TCP proxy that treats what the source sends as badly as a test wants."""
+"""A TCP proxy that corrupts, delays or drops a source's responses as a test requires."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from collections.abc import Callable
 from urllib.parse import urlsplit
 
 Mangle = Callable[["Proxy", int, bytes], "bytes | None"]
-"""Given the proxy, the number of bytes sent before on this connection, and the next ones: what to send on;
-None to close the connection."""
+"""A function that returns the data to forward, or None to close the connection.
+
+Its arguments are the proxy, the number of bytes sent so far on this connection, and the next data.
+"""
 
 
 class Proxy:
-    """Forwards connections to a source, and its answers through `mangle`."""
+    """A proxy that forwards connections to a source and passes the responses through `mangle`."""
 
     def __init__(self, target: str, mangle: Mangle) -> None:
         url = urlsplit(target)
@@ -50,7 +52,7 @@ class Proxy:
                 client, _ = self._listener.accept()
                 try:
                     server = socket.create_connection(self._target)
-                except OSError:  # it is dead
+                except OSError:  # The source is dead.
                     client.close()
                     continue
                 self._sockets += [client, server]

@@ -1,4 +1,4 @@
-"""Ranks of a real gloo group, in processes of their own: they hold shards, publish them or fetch others."""
+"""Rank processes of a real gloo group that hold shards, and publish them or fetch other shards."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ SHAPES = {
     "bias": ((1000,), 0),
     "large": ((3000, 1000), 0),
 }
-"""Of tensors: the whole shape, and the dimension that is cut."""
+"""The global shape and the sharded dimension of each tensor."""
 
 
 def whole_tensors(fill: float = 1.0) -> dict[str, torch.Tensor]:
-    """Return what the shards make up together."""
+    """Return the unsharded tensors."""
     generator = torch.Generator().manual_seed(7)
     return {name: fill * torch.randn(shape, generator=generator) for name, (shape, _) in SHAPES.items()}
 
 
 def make_state(mesh: DeviceMesh, fill: float = 1.0) -> dict[str, Any]:
-    """Return this rank's state: DTensors of all kinds and what is no DTensor."""
+    """Return this rank's state, which has DTensors of all kinds as well as other values."""
     wholes = whole_tensors(fill)
     state: dict[str, Any] = {
         name: distribute_tensor(whole, mesh, [Shard(SHAPES[name][1])]) for name, whole in wholes.items()
@@ -54,7 +54,7 @@ def make_trainer(mesh: DeviceMesh, steps: int) -> dict[str, Any]:
     fully_shard(model, mesh=mesh)
     optimizer = torch.optim.Adam(model.parameters())
     for _ in range(max(steps, 1)):
-        # The same on every rank, so that the result does not depend on how many there are.
+        # The input is the same on every rank, so that the result does not depend on the number of ranks.
         model(torch.linspace(-1, 1, 640).view(10, 64)).square().sum().backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -74,12 +74,12 @@ def tensors(value: Any) -> list[torch.Tensor]:
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """Return what this rank has of it."""
+    """Return this rank's local part."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def source(rank: int, size: int, store: str, trainer: bool, pipe: Connection) -> None:
-    """Publish this rank's state until told to end."""
+    """Publish this rank's state until the test asks the process to exit."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=size)
     mesh = init_device_mesh("cpu", (size,))
@@ -91,7 +91,7 @@ def source(rank: int, size: int, store: str, trainer: bool, pipe: Connection) ->
 
 
 def joiner(rank: int, size: int, store: str, trainer: bool, pipe: Connection) -> None:
-    """Fetch this rank's part from the shards that are told, compare it, and say how many bytes came."""
+    """Fetch this rank's part from the given shards, check it, and report the number of bytes received."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=size)
     mesh = init_device_mesh("cpu", (size,))
@@ -139,7 +139,7 @@ def trainer_of(shape: tuple[int, ...], steps: int) -> dict[str, Any]:
 
 
 def source_with_mesh(rank: int, size: int, store: str, shape: tuple[int, ...], pipe: Connection) -> None:
-    """Publish a trainer's state; tell the address and the whole tensors."""
+    """Publish a trainer's state, and report the address and the full tensors."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=size)
     state = trainer_of(shape, 3)
@@ -151,7 +151,7 @@ def source_with_mesh(rank: int, size: int, store: str, shape: tuple[int, ...], p
 
 
 def joiner_with_mesh(rank: int, size: int, store: str, shape: tuple[int, ...], pipe: Connection) -> None:
-    """Fetch into a trainer that is cut in another way; tell the whole tensors."""
+    """Fetch into a trainer with a different sharding layout, and report the full tensors."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=size)
     into = trainer_of(shape, 1)
@@ -164,7 +164,7 @@ def joiner_with_mesh(rank: int, size: int, store: str, shape: tuple[int, ...], p
 
 
 def wholes(state: Any) -> list[list[float]]:
-    """Return what the ranks hold together."""
+    """Return the full tensors, gathered from all ranks."""
     return [
         (tensor.full_tensor() if isinstance(tensor, DTensor) else tensor).flatten().tolist()
         for tensor in tensors(state)

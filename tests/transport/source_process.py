@@ -1,4 +1,4 @@
-"""A source in a process of its own, to be killed: publish a state that the seed determines, say where."""
+"""A source process for tests to kill, which publishes a seeded state and prints its address."""
 
 from __future__ import annotations
 

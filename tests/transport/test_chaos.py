@@ -1,6 +1,6 @@
-"""Several joiners, several sources, and a seed that decides what goes wrong with each of them.
+"""Several joiners fetch from several sources while a seed decides which faults each connection gets.
 
-Whatever it is, as long as one source is sound, every joiner gets the very bits, and soon.
+As long as one source is healthy, every joiner must promptly receive exactly the published state.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def sound(proxy: Any, before: int, data: bytes) -> bytes:
 
 
 def unsound(rng: random.Random) -> Callable[..., bytes | None]:
-    """Return one of the ways in which a peer or the network may misbehave, somewhere on each connection."""
+    """Return a random peer or network fault that occurs at some point on each connection."""
     at, bit, pause = rng.randrange(3 * MB // 2), 1 << rng.randrange(8), rng.uniform(0.3, 1.0)
 
     def flip(proxy: Any, before: int, data: bytes) -> bytes | None:
@@ -55,7 +55,9 @@ def unsound(rng: random.Random) -> Callable[..., bytes | None]:
     "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.long) for n in range(6, 200))]
 )
 @pytest.mark.slow
-def test_one_sound_source_is_enough(make_transport: Make, make_proxy: Callable[..., Any], seed: int) -> None:
+def test_one_healthy_source_is_enough(
+    make_transport: Make, make_proxy: Callable[..., Any], seed: int
+) -> None:
     rng = random.Random(seed)
     size = rng.choice([1, 3, 6]) * MB
     state = {f"p{i}": torch.randint(0, 256, (size // 3 + i,), dtype=torch.uint8) for i in range(3)}

@@ -1,4 +1,4 @@
-"""Checksums of large states are computed while the bytes are sent: each once, and before they count."""
+"""The checksums of a large state are computed once each, during the transfer and before data is accepted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MB = 1 << 20
 
 
 def make_state(megabytes: int) -> dict[str, torch.Tensor]:
-    """So large that its checksums do not come with the manifest."""
+    """Return a state that is too large for its checksums to be sent with the manifest."""
     generator = torch.Generator().manual_seed(megabytes)
     return {
         f"p{i}": torch.randint(0, 256, (megabytes * MB // 5,), dtype=torch.uint8, generator=generator)
@@ -27,7 +27,7 @@ def make_state(megabytes: int) -> dict[str, torch.Tensor]:
 
 @pytest.fixture
 def computed(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Collect the checksums that a source computes apart from sending."""
+    """Record the checksums that a source computes."""
     found: list[bytes] = []
 
     def note(views: Any) -> bytes:
@@ -53,8 +53,8 @@ def test_each_checksum_is_computed_once(
     assert None not in publication._hashes
 
 
-def test_nobody_computes_checksums_that_are_not_asked_for(make_transport: Make) -> None:
-    """Of several sources, one says what is right."""
+def test_checksums_are_computed_only_on_request(make_transport: Make) -> None:
+    """Only one of several sources supplies the checksums."""
     state, sources = make_state(40), [make_transport(chunk_bytes=MB) for _ in range(2)]
     for source in sources:
         source.publish("v", state)
@@ -65,10 +65,10 @@ def test_nobody_computes_checksums_that_are_not_asked_for(make_transport: Make) 
 
 
 @pytest.mark.parametrize("lies", [1, 1000])
-def test_wrong_bytes_are_found_whenever_their_checksum_comes(
+def test_wrong_bytes_are_detected_even_if_their_checksum_arrives_late(
     make_transport: Make, make_proxy: Callable[..., Proxy], assert_same: Any, lies: int
 ) -> None:
-    """One bit that flips is fetched again; a source that goes on sending wrong bytes is asked no more."""
+    """A chunk with a flipped bit is fetched again, and a source that keeps sending wrong bytes is dropped."""
     state, source = make_state(40), make_transport(chunk_bytes=MB)
     into = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
     source.publish("v", state)
@@ -76,7 +76,8 @@ def test_wrong_bytes_are_found_whenever_their_checksum_comes(
 
     def mangle(proxy: Proxy, before: int, data: bytes) -> bytes:
         nonlocal left
-        if left and before > MB // 2 and len(data) > 4096:  # in the middle of an extent, not in a head
+        # Corrupt the data of an extent, not the HTTP headers.
+        if left and before > MB // 2 and len(data) > 4096:
             left -= 1
             return data[:2048] + bytes([data[2048] ^ 1]) + data[2049:]
         return data

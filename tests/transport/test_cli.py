@@ -1,4 +1,4 @@
-"""`python -m transport serve` and `fetch`, as a person uses them: real processes, real files."""
+"""Test `python -m transport serve` and `fetch` as a user runs them, with real processes and files."""
 
 from __future__ import annotations
 
@@ -84,10 +84,10 @@ def serve() -> Iterator[Callable[..., subprocess.Popen[str]]]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_what_serve_prints_fetches_the_very_file(
+def test_the_command_that_serve_prints_fetches_an_identical_file(
     serve: Callable[..., subprocess.Popen[str]], model: Path, tmp_path: Path
 ) -> None:
-    """It is tried in a minute because its output is the next command."""
+    """The output of `serve` is the next command to run, which makes it quick to try."""
     server = serve(model)
     assert server.stdout is not None
     text = ""
@@ -117,7 +117,7 @@ def test_what_serve_prints_fetches_the_very_file(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_serve_says_in_json_where_it_is(
+def test_serve_prints_its_address_as_json(
     serve: Callable[..., subprocess.Popen[str]], model: Path, tmp_path: Path
 ) -> None:
     server = serve(model, "--json", "--version", "v 1", TRANSPORT_TOKEN="mine")
@@ -156,7 +156,7 @@ def test_several_sources_share_the_work(make_transport: Make, model: Path, tmp_p
 
 
 def test_any_published_state_can_be_fetched_as_a_file(make_transport: Make, tmp_path: Path) -> None:
-    """A look into a training job that is under way."""
+    """This lets a user inspect a running training job."""
     trainer = make_transport()
     base = torch.arange(20.0)
     state: dict[str, Any] = {"model": {"a": base[:10], "b": base[10:].view(2, 5)}, "step": 3, "x": [1, (2,)]}
@@ -180,7 +180,7 @@ def test_the_memory_of_the_source_is_the_file_itself(model: Path) -> None:
     assert encoded.tobytes() == model.read_bytes()
 
 
-def test_after_an_error_the_old_file_is_still_there_and_no_part(
+def test_a_failed_fetch_keeps_the_old_file_and_leaves_no_partial_file(
     source: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path / "out"
@@ -209,7 +209,7 @@ def test_the_token_comes_from_a_file(source: str, tmp_path: Path, monkeypatch: p
     assert main(["fetch", source, "-o", out, "--json"]) == 2
 
 
-def test_what_is_wrong_is_said_in_one_line(
+def test_errors_are_reported_in_one_line(
     source: str, model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     no_file = tmp_path / "not.safetensors"
@@ -239,7 +239,7 @@ def test_a_source_that_has_nothing_yet_is_waited_for(make_transport: Make, tmp_p
         download([nobody.address, "http://127.0.0.1:1"], tmp_path / "f", token="wrong", deadline_s=5)
 
 
-def test_a_file_with_a_hole_or_a_lie_is_not_served(tmp_path: Path) -> None:
+def test_a_file_with_a_gap_or_an_inconsistent_header_is_not_served(tmp_path: Path) -> None:
     text = json.dumps({"a": {"dtype": "F32", "shape": [2], "data_offsets": [4, 12]}}).encode()
     path = tmp_path / "hole.safetensors"
     path.write_bytes(len(text).to_bytes(8, "little") + text + bytes(12))
@@ -278,4 +278,4 @@ def test_a_terminal_gets_a_bar_and_a_log_gets_lines() -> None:
     assert "\r" in screen.getvalue()
     assert "100 %, 4.0 MiB of 4.0 MiB, 1.0 MiB/s, 2 sources" in screen.getvalue()
     assert screen.getvalue().endswith("\n")
-    assert log.getvalue() == ""  # over before the first line was due
+    assert log.getvalue() == ""  # The fetch ended before the first line was due.

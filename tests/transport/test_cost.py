@@ -1,4 +1,4 @@
-"""What a publish and a fetch cost in time and memory, with wide margins for a busy machine."""
+"""Check the time and memory that a publish and a fetch take, with wide margins for a busy machine."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ Make = Callable[..., HTTPTransport]
 
 
 def small_state(fill: float) -> dict[str, Any]:
-    """One MiB in twenty tensors, as a small model and its optimizer have it."""
+    """Return one MiB in twenty tensors, like a small model and its optimizer."""
     return {"model": {f"p{i}": torch.full((13107,), fill) for i in range(20)}, "step": 7}
 
 
 @pytest.mark.parametrize("num_sources", [1, 2])
 @pytest.mark.timing
-def test_a_small_state_is_there_within_milliseconds(make_transport: Make, num_sources: int) -> None:
-    """With hooks at every step boundary, the fixed cost of a heal counts as much as the speed."""
+def test_a_small_state_is_fetched_within_milliseconds(make_transport: Make, num_sources: int) -> None:
+    """With hooks at every step boundary, the fixed cost of a state transfer matters as much as its speed."""
     sources, joiner = [make_transport() for _ in range(num_sources)], make_transport()
     addresses = [source.address for source in sources]
     state, into = small_state(1.0), small_state(0.0)

@@ -1,6 +1,6 @@
-"""Of a DTensor the local shard travels; where it arrives it is a DTensor again.
+"""Only a DTensor's local shard is sent, and it arrives as a DTensor.
 
-How shards are cut in another way: `test_sharded.py`.
+`test_sharded.py` tests transfers between different sharding layouts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What goes through `encode` and `decode` comes out bit for bit, and the file is one that others can read."""
+"""A state survives `encode` and `decode` bit for bit, and other tools can read the encoded file."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_every_dtype_keeps_its_bits(dtype: torch.dtype, shape: tuple[int, ...], 
     )
 
 
-def test_what_a_training_script_saves_comes_back(assert_same: Same) -> None:
+def test_a_typical_training_checkpoint_round_trips(assert_same: Same) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
     optimizer = torch.optim.AdamW(model.parameters(), amsgrad=True)
     schedule = lr_scheduler.SequentialLR(
@@ -76,7 +76,7 @@ def test_what_a_training_script_saves_comes_back(assert_same: Same) -> None:
 
 @pytest.mark.parametrize("name", ["T", "n", "B", "BA", "l", "d", "od"])
 def test_a_parameter_may_have_any_name(assert_same: Same, name: str) -> None:
-    """Some of them stand for something in the skeleton of a state."""
+    """Some of these names are also tags in the skeleton of a state."""
     model = torch.nn.Module()
     model.register_parameter(name, torch.nn.Parameter(torch.randn(3)))
     model.register_parameter("weight", torch.nn.Parameter(torch.randn(3)))
@@ -85,7 +85,7 @@ def test_a_parameter_may_have_any_name(assert_same: Same, name: str) -> None:
     assert_same(round_trip({5: 1, **state}), {5: 1, **state})
 
 
-def test_everything_that_is_no_tensor_comes_back(assert_same: Same) -> None:
+def test_values_other_than_tensors_round_trip(assert_same: Same) -> None:
     counter = collections.Counter("abracadabra")
     grouped: collections.defaultdict[str, list[int]] = collections.defaultdict(list, {"a": [1]})
     state = {
@@ -122,7 +122,7 @@ plain = st.recursive(
 @settings(max_examples=60, deadline=None)
 @given(plain)
 @pytest.mark.slow
-def test_any_nesting_of_plain_values_comes_back(assert_same: Same, state: Any) -> None:
+def test_any_nesting_of_plain_values_round_trips(assert_same: Same, state: Any) -> None:
     assert_same(round_trip(state), state)
     assert encode(state).tobytes() == encode(round_trip(state)).tobytes()
 
@@ -176,7 +176,7 @@ def test_strided_tensors_keep_their_values(make: Callable[[torch.Tensor], torch.
 
 
 def test_equal_states_give_equal_bytes() -> None:
-    """Otherwise sources of one version could not be striped over."""
+    """Otherwise a fetch could not be striped across several sources of one version."""
 
     def build(shared: bool) -> dict[str, Any]:
         flat = torch.arange(48.0)
@@ -235,7 +235,7 @@ def test_the_file_is_valid_safetensors(tmp_path: Path) -> None:
         ({"e": [type("Sub", (dict,), {})()]}, "e/0"),
     ],
 )
-def test_what_cannot_be_encoded_is_a_type_error_that_names_the_path(value: Any, where: str) -> None:
+def test_an_unsupported_value_is_a_type_error_that_names_the_path(value: Any, where: str) -> None:
     with pytest.raises(TypeError, match=f"state at {where}") as caught:
         encode(value)
     assert isinstance(caught.value, UnsupportedState)
@@ -255,7 +255,7 @@ def test_a_scheduler_with_a_function_object_is_refused_by_name() -> None:
 
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
     schedule = lr_scheduler.LambdaLR(optimizer, lambda epoch: 1.0)
-    round_trip(schedule.state_dict())  # functions are left out by torch itself
+    round_trip(schedule.state_dict())  # torch itself omits functions.
     with pytest.raises(UnsupportedState, match="warmup"):
         encode({"warmup": Warmup()})
 
@@ -267,7 +267,7 @@ def test_a_truncated_file_is_an_error(cut: int) -> None:
         decode(raw[:cut])
 
 
-def test_a_file_of_somebody_else_is_an_error() -> None:
+def test_decoding_a_file_from_another_program_is_an_error() -> None:
     header = b'{"a":{"dtype":"U8","shape":[1],"data_offsets":[0,1]}}'
     with pytest.raises(MalformedState, match="written by this package"):
         decode(len(header).to_bytes(8, "little") + header + b"x")

@@ -1,6 +1,6 @@
-"""Sources die, stall, lie and crawl in the middle of a fetch.
+"""Sources die, stall, send wrong data or slow down in the middle of a fetch.
 
-The others finish it, or the error says who did what.
+Either the other sources complete the fetch, or the error reports how each source failed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def equal(a: dict[str, torch.Tensor], b: dict[str, torch.Tensor]) -> bool:
 
 
 def flip(at: int) -> Callable[..., bytes]:
-    """Flip one bit of the byte `at` of each connection."""
+    """Flip one bit of byte `at` on each connection."""
 
     def mangle(proxy: Any, before: int, data: bytes) -> bytes:
         if before <= at < before + len(data):
@@ -139,7 +139,7 @@ def test_one_flipped_bit_is_found_and_fetched_again_elsewhere(
     assert f"from {proxy.address} have a wrong checksum" in caplog.text
 
 
-def test_with_no_other_source_a_damaged_chunk_is_fetched_again_from_the_same(
+def test_a_damaged_chunk_is_fetched_again_from_the_same_source_if_there_is_no_other(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
     state = make_state(1, 8)
@@ -157,7 +157,7 @@ def test_with_no_other_source_a_damaged_chunk_is_fetched_again_from_the_same(
     assert equal(into, state)
 
 
-def test_a_source_that_keeps_damaging_is_banned_by_name(
+def test_a_source_that_keeps_sending_damaged_chunks_is_dropped_and_named(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
     state = make_state(1, 8)
@@ -175,8 +175,8 @@ def test_a_source_that_keeps_damaging_is_banned_by_name(
         make_transport().fetch([proxy.address], "v", zeros(state), deadline_s=20)
 
 
-def test_a_source_whose_bits_differ_is_found_out(make_transport: Make) -> None:
-    """Its own checksums would all be right; they are compared with those of the reference."""
+def test_a_source_whose_state_has_diverged_is_detected(make_transport: Make) -> None:
+    """The source's own checksums would match, so its data is compared with the first source's checksums."""
     state = make_state(1, 8)
     other = {name: tensor.clone() for name, tensor in state.items()}
     other["p1"][5] += 1
@@ -192,7 +192,7 @@ def test_a_source_whose_bits_differ_is_found_out(make_transport: Make) -> None:
 def test_damage_anywhere_in_what_one_source_sends_does_no_harm(
     make_transport: Make, make_proxy: Callable[..., Any], at: int
 ) -> None:
-    """Also in the heads of its answers and in the manifest."""
+    """This includes damage to the HTTP headers and to the manifest."""
     state = make_state(1, 4)
     sources = [make_transport(chunk_bytes=MB) for _ in range(2)]
     for source in sources:
@@ -206,7 +206,7 @@ def test_damage_anywhere_in_what_one_source_sends_does_no_harm(
 @pytest.mark.parametrize("after", [100, 70_000, 1_000_000])
 @pytest.mark.parametrize("how", [stall, truncate], ids=["stalls", "truncates"])
 @pytest.mark.slow
-def test_a_source_that_stalls_or_truncates_loses_its_bytes_to_the_others(
+def test_other_sources_take_over_from_one_that_stalls_or_truncates(
     make_transport: Make, make_proxy: Callable[..., Any], how: Callable[[int], Any], after: int
 ) -> None:
     state = make_state(1, 8)
@@ -221,10 +221,10 @@ def test_a_source_that_stalls_or_truncates_loses_its_bytes_to_the_others(
     assert time.monotonic() - begun < 10
 
 
-def test_a_connection_that_breaks_costs_the_chunk_that_was_under_way(
+def test_a_broken_connection_loses_only_the_chunk_in_transit(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
-    """It is closed after 3 MB: two chunks have come by then, and most of another."""
+    """The connection closes after 3 MB, when two chunks and most of a third have arrived."""
     state = make_state(1, 8)
     source = make_transport(chunk_bytes=MB)
     source.publish("v", state)
@@ -235,10 +235,10 @@ def test_a_connection_that_breaks_costs_the_chunk_that_was_under_way(
     assert proxy.bytes_sent < 11 * MB
 
 
-def test_a_source_that_crawls_does_not_hold_up_the_end(
+def test_a_very_slow_source_does_not_delay_the_end_of_the_fetch(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
-    """It is never silent, so that no time limit of silence would end this."""
+    """The source is never silent, so the stall timeout never expires."""
     state = make_state(1, 8)
     sources = [make_transport(chunk_bytes=MB) for _ in range(2)]
     for source in sources:
@@ -270,7 +270,7 @@ def test_the_error_names_every_source_and_what_it_did(
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_lone_source_that_is_silent_is_given_until_the_deadline(
+def test_a_silent_single_source_is_retried_until_the_deadline(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
     source = make_transport()
@@ -283,7 +283,7 @@ def test_a_lone_source_that_is_silent_is_given_until_the_deadline(
 
 
 @pytest.mark.timing
-def test_abort_in_mid_transfer_leaves_nobody_writing(
+def test_no_thread_writes_after_an_abort_in_mid_transfer(
     make_transport: Make, make_proxy: Callable[..., Any], wait_until: Callable[..., None]
 ) -> None:
     state = make_state(1, 8)
@@ -310,7 +310,7 @@ def test_abort_in_mid_transfer_leaves_nobody_writing(
 
 
 @pytest.mark.timing
-def test_withdraw_cuts_off_a_reader_that_takes_nothing(
+def test_withdraw_disconnects_a_client_that_stops_reading(
     make_transport: Make, make_proxy: Callable[..., Any], wait_until: Callable[..., None]
 ) -> None:
     """A trainer must never wait for a joiner that hangs."""
@@ -337,7 +337,7 @@ def test_withdraw_cuts_off_a_reader_that_takes_nothing(
     assert caught
 
 
-def test_withdraw_that_keeps_nothing_is_an_error_that_says_so(
+def test_withdrawing_without_a_copy_fails_the_fetch_with_a_clear_error(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
     state = make_state(1, 64)

@@ -1,4 +1,4 @@
-"""A fetch between real transports on loopback gives the very state of the sources, in place."""
+"""A fetch between real transports on loopback reproduces the sources' state exactly, in place."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_fresh_trainer_takes_over_the_whole_state(make_transport: Make, assert
 
 
 def test_conjugated_and_negated_views_are_overwritten_too(make_transport: Make) -> None:
-    """Their memory holds other bits than they show."""
+    """The memory of such a view holds different bits than the view shows."""
     numbers = torch.randn(3, dtype=torch.complex64)
     there, here = ([x.conj(), x.conj().imag] for x in (numbers, torch.zeros_like(numbers)))
     source, joiner = make_transport(), make_transport()
@@ -67,7 +67,7 @@ def test_conjugated_and_negated_views_are_overwritten_too(make_transport: Make) 
     assert torch.equal(here[1], there[1])
 
 
-def test_everything_present_is_received_without_a_second_copy(make_transport: Make) -> None:
+def test_existing_tensors_are_received_without_a_second_copy(make_transport: Make) -> None:
     _, _, state = training_state(1, steps=2)
     _, _, into = training_state(2, steps=2)
     source, joiner = make_transport(chunk_bytes=4096), make_transport()
@@ -101,7 +101,7 @@ def test_large_states_are_striped_over_all_sources(
     assert seen[-1].num_sources == num_sources
 
 
-def test_a_state_larger_than_what_is_hashed_at_once_is_verified_all_the_same(make_transport: Make) -> None:
+def test_a_state_too_large_for_checksums_in_the_manifest_is_still_verified(make_transport: Make) -> None:
     state = {"w": torch.randint(0, 256, (40 << 20,), dtype=torch.uint8)}
     into = {"w": torch.zeros_like(state["w"])}
     sources = [make_transport(chunk_bytes=1 << 20) for _ in range(2)]
@@ -111,7 +111,7 @@ def test_a_state_larger_than_what_is_hashed_at_once_is_verified_all_the_same(mak
     assert torch.equal(into["w"], state["w"])
 
 
-def test_other_strides_and_aliases_here_than_there_get_the_same_values(make_transport: Make) -> None:
+def test_a_destination_with_different_strides_and_aliases_gets_the_same_values(make_transport: Make) -> None:
     tied = torch.randn(6, 4)
     state = {
         "t": torch.randn(5, 3).t(),
@@ -135,7 +135,7 @@ def test_other_strides_and_aliases_here_than_there_get_the_same_values(make_tran
         assert torch.equal(into[name], tensor), name
 
 
-def test_a_flat_buffer_here_is_filled_through_its_views(make_transport: Make) -> None:
+def test_a_flat_destination_buffer_is_filled_through_its_views(make_transport: Make) -> None:
     state = {"a": torch.randn(4, 5), "b": torch.randn(7)}
     flat = torch.zeros(40)
     into = {"a": flat[3:23].view(4, 5), "b": flat[30:37]}
@@ -197,7 +197,7 @@ def test_tensors_tied_here_but_not_at_the_source_are_refused(make_transport: Mak
         make_transport().fetch([source.address], "v", {"a": tied, "b": tied}, deadline_s=10)
 
 
-def test_a_wrong_token_is_named_and_nothing_is_given(make_transport: Make) -> None:
+def test_a_wrong_token_is_reported_and_gets_no_data(make_transport: Make) -> None:
     source, joiner = make_transport(), make_transport(token="other")
     source.publish("v", {"a": torch.ones(3)})
     with pytest.raises(TokenRefused, match=source.address) as caught:
@@ -215,7 +215,7 @@ def test_a_wrong_version_is_an_error_at_once(make_transport: Make) -> None:
 
 
 def test_a_source_that_publishes_late_is_waited_for(make_transport: Make) -> None:
-    """Joiner and sources learn of an epoch at the same time; who is ready first must not matter."""
+    """The joiner and the sources learn of a quorum at the same time, so either may be ready first."""
     source, joiner = make_transport(), make_transport()
     source.publish("old", {"a": torch.zeros(3)})
     found: list[Any] = []
@@ -249,7 +249,7 @@ def test_the_deadline_bounds_the_wait_and_names_what_each_source_did(make_transp
     assert time.monotonic() - begun < limit(2)
 
 
-def test_a_source_that_is_not_there_is_an_error_at_once(make_transport: Make) -> None:
+def test_a_source_that_refuses_connections_fails_the_fetch_immediately(make_transport: Make) -> None:
     gone = make_transport()
     gone.close()
     begun = time.monotonic()
@@ -375,7 +375,7 @@ def test_many_joiners_are_served_at_once(make_transport: Make) -> None:
 
 
 def test_a_forked_child_does_not_keep_a_dead_source_reachable(make_transport: Make) -> None:
-    """Data loaders fork; joiners must see at once that the trainer itself is gone."""
+    """Data loaders fork, and joiners must still notice immediately that the trainer has died."""
     source = make_transport()
     reader, writer = os.pipe()
     child = os.fork()
@@ -395,7 +395,7 @@ def test_a_forked_child_does_not_keep_a_dead_source_reachable(make_transport: Ma
         os.waitpid(child, 0)
 
 
-def test_a_closed_transport_says_so(make_transport: Make) -> None:
+def test_using_a_closed_transport_is_an_error(make_transport: Make) -> None:
     with make_transport() as transport:
         pass
     transport.close()
@@ -408,13 +408,13 @@ def test_a_closed_transport_says_so(make_transport: Make) -> None:
 @pytest.mark.parametrize(
     "settings", [{"token": ""}, {"token": "a\n"}, {"bind": "0.0.0.0"}, {"streams": 0}, {"chunk_bytes": 1}]
 )
-def test_senseless_settings_are_refused(settings: dict[str, Any]) -> None:
+def test_invalid_settings_are_refused(settings: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"token|advertise|streams|chunk_bytes"):
         HTTPTransport(**{"token": "t", **settings})
 
 
-def test_an_abort_may_be_faster_than_the_fetch_that_it_is_for(make_transport: Make) -> None:
-    """Another thread decides that the version is of no use, while this one is about to ask for it."""
+def test_an_abort_that_precedes_its_fetch_still_aborts_it(make_transport: Make) -> None:
+    """Another thread aborts the version just before this thread starts to fetch it."""
     source, joiner = make_transport(), make_transport()
     joiner.abort("v1")
     with pytest.raises(TransportAborted, match="v1"):
@@ -434,7 +434,7 @@ def test_the_address_is_the_one_that_others_can_reach(make_transport: Make) -> N
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-def test_cuda_tensors_travel_through_pinned_memory(make_transport: Make, assert_same: Same) -> None:
+def test_cuda_tensors_are_sent_through_pinned_memory(make_transport: Make, assert_same: Same) -> None:
     state = {
         "w": torch.randn(3_000_000, device="cuda"),
         "s": torch.tensor(3.0),

@@ -1,4 +1,4 @@
-"""The ledger hands out every byte once, again only when it must, and knows when all is there."""
+"""The ledger assigns every byte once, reassigns it only when needed, and detects when all have arrived."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_whatever_sources_do_each_byte_arrives_and_is_verified(seed: int) -> Non
     assert ledger.take("a", "abc", 3) is None
 
 
-def test_extents_are_cut_at_chunks_and_shared_out() -> None:
+def test_extents_end_at_chunk_boundaries_and_are_divided_among_workers() -> None:
     ledger = Ledger(1000, 10)
     sizes = []
     while (extent := ledger.take("a", "a", 4)) is not None:
@@ -69,7 +69,7 @@ def test_a_rejected_chunk_goes_to_another_source_if_there_is_one() -> None:
 
 
 def test_only_allowed_chunks_are_handed_out_beginning_with_the_first_one_wanted() -> None:
-    """Joiners begin at different places, and one that holds a part of the chunks is asked for these."""
+    """Joiners start at different chunks, and a joiner with only some chunks is asked only for those."""
     ledger = Ledger(100, 10, first=6)
     some = np.zeros(10, np.bool_)
     some[[1, 2, 7, 9]] = True

@@ -1,4 +1,4 @@
-"""Only bytes that are referenced travel, each once, and those that are here already do not."""
+"""Only referenced bytes are sent, each once, and bytes that the destination already has are not sent."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ VIEWS: dict[str, Callable[[torch.Tensor], list[torch.Tensor]]] = {
 def test_a_thousand_views_of_4_mb_cost_4_mb_over_http(
     make_transport: Make, make_proxy: Callable[..., Any], cut: Callable[[torch.Tensor], list[torch.Tensor]]
 ) -> None:
-    """All that the source sends is counted, the manifest too."""
+    """Everything that the source sends is counted, including the manifest."""
     views = cut(torch.randn(1_000_000))
     assert len(views) == 1000
     source = make_transport()
@@ -89,10 +89,10 @@ def test_a_state_that_differs_everywhere_is_fetched_whole(make_transport: Make) 
     assert all(torch.equal(into[name], state[name]) for name in state)
 
 
-def test_the_same_bytes_under_other_strides_or_for_an_alias_are_not_mistaken(
+def test_equal_bytes_with_different_strides_or_aliases_are_not_wrongly_reused(
     make_transport: Make, assert_same: Same
 ) -> None:
-    """What lies in memory as at the source counts only if it is all that has to be right."""
+    """Memory that equals the source's bytes is reused only if that alone makes every tensor correct."""
     square = torch.randn(300, 300)
     state = {"a": square, "b": square.view(-1), "c": torch.randn(300, 300)}
     into = {
@@ -109,7 +109,7 @@ def test_the_same_bytes_under_other_strides_or_for_an_alias_are_not_mistaken(
 
 
 @pytest.mark.slow
-def test_a_fetch_that_failed_half_way_is_taken_up_again(
+def test_a_fetch_that_failed_half_way_is_resumed(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
     state = new_state(40)
@@ -136,7 +136,7 @@ def test_a_source_that_vanishes_while_chunks_are_compared_is_an_error_at_once(
     source.publish("v", state)
 
     def until_some(proxy: Any, before: int, data: bytes) -> bytes | None:
-        return data if proxy.bytes_sent < 60_000 else None  # of 160 kB of checksums
+        return data if proxy.bytes_sent < 60_000 else None  # The checksums total 160 kB.
 
     proxy = make_proxy(source.address, until_some)
     into = {name: tensor.clone() for name, tensor in state.items()}
@@ -144,7 +144,7 @@ def test_a_source_that_vanishes_while_chunks_are_compared_is_an_error_at_once(
         make_transport(stall_s=0.3).fetch([proxy.address], "v", into, deadline_s=30, reuse=True)
 
 
-def test_chunks_that_are_here_are_not_sent_and_the_others_not_over_the_group() -> None:
+def test_a_fetch_that_reuses_chunks_gets_the_rest_without_the_process_group() -> None:
     state = new_state()
     into = with_changes(state, 1, 6)
     groups = make_groups(3)

@@ -1,4 +1,4 @@
-"""A hostile manifest is refused before a byte is allocated for it."""
+"""A malicious manifest is refused before any memory is allocated for it."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_a_manifest_that_contradicts_itself_is_refused(path: str, value: Any) ->
     "raw",
     [b"", b"{", b"[]", b"null", b"\xff\xfe", b"[" * 1_000_000, b'{"a":' * 100_000, b"9" * 100_000],
 )
-def test_what_is_no_manifest_is_refused(raw: bytes) -> None:
+def test_data_that_is_not_a_manifest_is_refused(raw: bytes) -> None:
     with pytest.raises(MalformedState):
         parse(raw)
 
@@ -105,7 +105,7 @@ def test_too_many_tensors_or_bytes_are_refused(monkeypatch: pytest.MonkeyPatch) 
      ["range", 1, 2, 0],
      ["size", -1, "x"], ["s", ["l"]], ["q", "x"]],
 )  # fmt: skip
-def test_a_malformed_skeleton_is_an_error_of_its_own_kind(node: Any) -> None:
+def test_a_malformed_skeleton_raises_a_specific_error(node: Any) -> None:
     manifest = good()
     manifest["tree"]["x"] = node
     with pytest.raises(MalformedState):

@@ -1,4 +1,4 @@
-"""On one machine memory is handed over, to whom it may be, and everybody else gets bytes."""
+"""Authorized joiners on the same host read the source's memory directly, and other clients use the socket."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ def make_near(make_transport: Make) -> Make:
 
 @pytest.fixture
 def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Note how many bytes are read where they are."""
+    """Record how many bytes are read directly from the source's memory."""
     return count_bytes(monkeypatch, near, "read_process")
 
 
 def sent_bytes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Note how many bytes of states go through a socket."""
+    """Record how many bytes of state are sent through a socket."""
     return count_bytes(monkeypatch, wire, "send_some")
 
 
@@ -75,7 +75,7 @@ def num_fds() -> int:
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
-def test_memory_is_read_where_it_is(
+def test_a_local_joiner_reads_the_sources_memory_directly(
     make_near: Make, assert_same: Any, monkeypatch: pytest.MonkeyPatch, snapshot: bool
 ) -> None:
     sent = sent_bytes(monkeypatch)
@@ -92,7 +92,7 @@ def test_memory_is_read_where_it_is(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_of_another_process_too(make_near: Make, read: list[int]) -> None:
+def test_the_memory_of_another_process_is_read_directly(make_near: Make, read: list[int]) -> None:
     command = [sys.executable, "-m", "tests.transport.source_process", "5", "4"]
     with subprocess.Popen(
         command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -119,7 +119,7 @@ def test_many_small_tensors_take_many_pieces(make_near: Make, assert_same: Any, 
 def test_bytes_come_through_the_socket_where_memory_may_not_be_read(
     make_near: Make, assert_same: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As under Yama, or in two containers that share nothing but the network."""
+    """This happens under Yama, or between two containers that share only the network."""
 
     def forbid(*args: object) -> int:
         raise PermissionError
@@ -131,7 +131,7 @@ def test_bytes_come_through_the_socket_where_memory_may_not_be_read(
     assert sum(sent) == sum(tensor.nbytes for tensor in state.values())
 
 
-def test_who_hands_nothing_over_sends_and_another_token_gets_nothing(
+def test_a_source_without_memory_sharing_uses_the_socket_and_a_wrong_token_gets_nothing(
     make_near: Make, make_transport: Make
 ) -> None:
     state = make_state()
@@ -185,17 +185,17 @@ def ask(sock: socket.socket, port: int, token: str = "secret") -> bytes:
     return answer
 
 
-def test_only_who_knows_the_token_is_told_where_memory_is(make_near: Make) -> None:
+def test_only_a_client_with_the_token_gets_memory_addresses(make_near: Make) -> None:
     source = make_near()
     source.publish("v", make_state(1))
     with connect(source) as sock:
         assert ask(sock, port_of(source), token="wrong").startswith(b"HTTP/1.1 401")
 
 
-def test_only_who_is_on_this_machine_is_told_where_memory_is(
+def test_only_a_client_on_this_host_gets_memory_addresses(
     make_near: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nor is one that a proxy on this machine connects."""
+    """A client that connects through a proxy on this host does not count as local either."""
     source = make_near()
     source.publish("v", {"w": torch.ones(3)})
     with connect(source) as sock:
@@ -208,8 +208,8 @@ def test_only_who_is_on_this_machine_is_told_where_memory_is(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become another user")
-def test_another_user_who_is_told_cannot_read_it(make_near: Make) -> None:
-    """The kernel lets processes read the memory of others of their user alone."""
+def test_another_user_cannot_read_the_memory_even_with_its_addresses(make_near: Make) -> None:
+    """The kernel lets a process read only the memory of processes of the same user."""
     python = shutil.which("python3", path="/usr/bin:/usr/local/bin")
     if python is None:
         pytest.skip("needs a Python that everybody may run")
@@ -233,7 +233,7 @@ def test_another_user_who_is_told_cannot_read_it(make_near: Make) -> None:
             assert heard in done.stdout, done.stderr
 
 
-def test_withdraw_takes_memory_back_from_who_holds_it_too_long(make_near: Make) -> None:
+def test_withdraw_revokes_memory_from_a_reader_that_holds_it_too_long(make_near: Make) -> None:
     source, state = make_near(drain_s=0.2), make_state(1)
     source.publish("v", state)
     with connect(source) as sock:
@@ -245,7 +245,7 @@ def test_withdraw_takes_memory_back_from_who_holds_it_too_long(make_near: Make) 
         assert sock.recv(1) == b""
 
 
-def test_memory_that_was_taken_back_in_the_middle_is_not_believed(
+def test_data_from_memory_that_was_revoked_during_the_read_is_discarded(
     make_near: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, state = make_near(), make_state()
@@ -266,7 +266,7 @@ def test_memory_that_was_taken_back_in_the_middle_is_not_believed(
     assert torch.equal(result["p3"], state["p3"])
 
 
-def test_a_neighbour_gets_the_rest_although_training_goes_on(make_near: Make, assert_same: Any) -> None:
+def test_a_local_joiner_gets_the_rest_although_training_continues(make_near: Make, assert_same: Any) -> None:
     state = make_state(64)
     right, into = {name: tensor.clone() for name, tensor in state.items()}, zeros(state)
     source, joiner = make_near(), make_near(streams=1)

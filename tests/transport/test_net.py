@@ -1,4 +1,4 @@
-"""Who may connect, and how: what strangers send can harm nobody."""
+"""Connections are authenticated, and input from unauthenticated clients does no harm."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def read_frame(sock: socket.socket) -> bytes:
     return body
 
 
-def test_both_sides_talk_once_they_know_each_other(echo: Echo) -> None:
+def test_both_sides_exchange_messages_after_authentication(echo: Echo) -> None:
     assert echo.works()
 
 
@@ -77,14 +77,14 @@ def test_the_server_learns_who_has_joined(echo: Echo) -> None:
     assert echo.hellos.get(timeout=5) == b"it is me"
 
 
-def test_a_wrong_token_is_turned_away(echo: Echo) -> None:
+def test_a_wrong_token_is_rejected(echo: Echo) -> None:
     with pytest.raises(net.Refused, match="token"):
         connect(echo.port, b"guess")
     assert echo.works()
 
 
 def test_a_server_that_does_not_know_the_token_learns_nothing() -> None:
-    """Who has taken a server's port must not be taken for it."""
+    """A process that has taken over a server's port must not be mistaken for that server."""
     server = socket.create_server(("127.0.0.1", 0))
 
     def impostor() -> None:
@@ -138,8 +138,8 @@ def test_a_proof_is_good_for_one_side_one_connection_and_one_hello() -> None:
         struct.pack("!I", 400) + b"[" * 400,
     ],
 )
-def test_garbage_is_turned_away(echo: Echo, garbage: bytes) -> None:
-    # A connection whose words were not read to the end is reset.
+def test_garbage_is_rejected(echo: Echo, garbage: bytes) -> None:
+    # Closing a connection with unread data resets it.
     with contextlib.suppress(ConnectionError), raw(echo.port) as sock:
         sock.sendall(garbage)
         while sock.recv(4096):
@@ -148,7 +148,7 @@ def test_garbage_is_turned_away(echo: Echo, garbage: bytes) -> None:
     assert echo.hellos.qsize() == 1
 
 
-def test_noise_of_all_kinds_harms_nobody(echo: Echo) -> None:
+def test_invalid_input_of_any_kind_does_no_harm(echo: Echo) -> None:
     chance = random.Random(7)
     for _ in range(30):
         with contextlib.suppress(OSError), raw(echo.port) as sock:
@@ -156,14 +156,14 @@ def test_noise_of_all_kinds_harms_nobody(echo: Echo) -> None:
     assert echo.works()
 
 
-def test_a_silent_stranger_is_turned_away_in_time(echo: Echo) -> None:
+def test_a_silent_unauthenticated_client_is_disconnected_in_time(echo: Echo) -> None:
     with raw(echo.port) as sock:
         read_frame(sock)
         assert sock.recv(10) == b""
 
 
-def test_a_slow_stranger_is_too(echo: Echo) -> None:
-    """The deadline is for the whole greeting, not for each byte."""
+def test_a_slow_unauthenticated_client_is_disconnected_in_time(echo: Echo) -> None:
+    """The deadline applies to the whole handshake, not to each byte."""
     sock = raw(echo.port)
     begun = time.monotonic()
     with contextlib.suppress(ConnectionError):
@@ -178,8 +178,8 @@ def test_a_slow_stranger_is_too(echo: Echo) -> None:
     assert echo.works()
 
 
-def test_a_crowd_of_strangers_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever has been there longest without a proof makes room."""
+def test_many_unauthenticated_clients_do_not_lock_out_a_valid_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The oldest unauthenticated connection is closed to make room."""
     monkeypatch.setattr(net, "MOST_STRANGERS", 4)
     with contextlib.closing(Echo().server) as server, contextlib.ExitStack() as stack:
         crowd = [stack.enter_context(raw(server.port)) for _ in range(20)]
@@ -190,7 +190,7 @@ def test_a_crowd_of_strangers_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_frame_that_is_too_long_ends_the_connection(echo: Echo) -> None:
-    """Even a friend may go mad; the server must not fill the machine's memory for it."""
+    """Even an authenticated peer may misbehave, and must not make the server exhaust the host's memory."""
     connection = connect(echo.port)
     with pytest.raises(net.Refused, match="longer"):
         connection.send(b"x" * (net.MAX_FRAME + 1))
@@ -200,7 +200,7 @@ def test_a_frame_that_is_too_long_ends_the_connection(echo: Echo) -> None:
 
 
 def test_a_long_message_arrives(echo: Echo) -> None:
-    """An epoch of ten thousand members has about a megabyte."""
+    """A quorum of ten thousand members takes about a megabyte."""
     connection = connect(echo.port)
     text = os.urandom(4_000_000)
     connection.send(text)
@@ -208,7 +208,7 @@ def test_a_long_message_arrives(echo: Echo) -> None:
     connection.close()
 
 
-def test_what_has_come_by_the_deadline_is_kept() -> None:
+def test_data_received_before_the_deadline_is_kept() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         connection = net.Connection(ours)
@@ -220,7 +220,7 @@ def test_what_has_come_by_the_deadline_is_kept() -> None:
         assert connection.recv(time.monotonic() + 5) == b"late"
 
 
-def test_closing_frees_the_one_who_waits(echo: Echo) -> None:
+def test_closing_wakes_a_waiting_thread(echo: Echo) -> None:
     connection = connect(echo.port)
     ended: queue.Queue[Exception] = queue.Queue()
 
@@ -237,8 +237,8 @@ def test_closing_frees_the_one_who_waits(echo: Echo) -> None:
     thread.join()
 
 
-def test_who_hangs_up_first_sends_what_it_has_said() -> None:
-    """The keeper's last word to a rank, which may be busy, must not be lost with the connection."""
+def test_queued_messages_are_delivered_before_the_connection_closes() -> None:
+    """The keeper's last message to a rank, which may be busy, must not be lost with the connection."""
     text = os.urandom(net.MAX_FRAME)
 
     def joined(peer: net.Peer, hello: bytes) -> None:
@@ -254,8 +254,8 @@ def test_who_hangs_up_first_sends_what_it_has_said() -> None:
 
 
 @pytest.mark.slow
-def test_a_busy_process_on_this_machine_is_not_lost() -> None:
-    """A trainer that holds the GIL must not be taken for dead by its keeper, which has much to tell."""
+def test_a_busy_process_on_this_host_is_not_disconnected() -> None:
+    """A keeper with many messages to send must not consider a trainer dead because it holds the GIL."""
     text = os.urandom(net.MAX_FRAME)
     ends: list[str] = []
     with contextlib.closing(
@@ -274,14 +274,14 @@ def test_a_busy_process_on_this_machine_is_not_lost() -> None:
             assert connection.recv() == text
 
 
-def test_nobody_there_is_said_at_once() -> None:
+def test_connecting_to_a_closed_port_fails_immediately() -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
     with pytest.raises(ConnectionRefusedError):
         connect(port)
 
 
-def test_a_closed_server_leaves_its_port(echo: Echo) -> None:
+def test_a_closed_server_releases_its_port(echo: Echo) -> None:
     """The next keeper takes the same port."""
     before = len(os.listdir("/proc/self/fd"))
     other = Echo()

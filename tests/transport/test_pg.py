@@ -1,4 +1,4 @@
-"""The transport over a gloo group: real groups of several ranks in one process, and what breaks them."""
+"""Test the transport over real gloo groups of several ranks in one process, including their failures."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ CHUNK = 1 << 20
 
 
 class Group:
-    """A member of a gloo group that counts what it sends, and can go wrong."""
+    """A member of a gloo group that counts what it sends and can inject faults."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
         self.bytes_sent = 0
         self.tags: list[int] = []
         self.places: list[int] = []
-        """Of each byte range that was sent or received, where it began."""
+        """The start of each byte range that was sent or received."""
         self.most_bytes = 0
-        """That were under way at a time."""
+        """The number of messages that were in flight at the same time."""
         self._under_way: list[weakref.ref[torch.Tensor]] = []
         self.mute = False
         self.flip = False
         self.recv_left = 1 << 30
         self.before_first: Callable[[], object] | None = None
-        """What the first message waits for."""
+        """The event that the first message waits for."""
 
     def rank(self) -> int:
         return self._inner.rank()
@@ -53,7 +53,7 @@ class Group:
 
     def send(self, tensors: list[torch.Tensor], rank: int, tag: int) -> Any:
         if self.mute:
-            tag = (1 << 31) - 1 - tag  # nobody waits for that
+            tag = (1 << 31) - 1 - tag  # No receiver waits for this tag.
         if self.flip:
             self.flip = False
             tensors = [tensors[0].clone()]
@@ -87,12 +87,12 @@ def join_group(store: Any, rank: int, count: int, devices: int = 1) -> Any:
 
 
 def make_groups(count: int, store: Any = None, others: int = 0, devices: int = 1) -> list[Group]:
-    """Make the first members of a group; `others` more join from elsewhere."""
+    """Create the first members of a group; `others` more members join from other processes."""
     store = store or HashStore()
     groups: dict[int, Group] = {}
 
     def join(rank: int) -> None:
-        # A wait holds a TCPStore: each member needs its own connection to it.
+        # A wait blocks a TCPStore client, so each member needs its own connection.
         own = TCPStore("127.0.0.1", store.port, is_master=False) if isinstance(store, TCPStore) else store
         groups[rank] = Group(join_group(own, rank, count + others, devices))
 
@@ -113,7 +113,7 @@ def member_of(
 
 
 class Job:
-    """Some sources and, last, a joiner."""
+    """Create some sources, followed by a joiner."""
 
     def __init__(
         self,
@@ -165,7 +165,7 @@ def state(fill: float = 1.0) -> dict[str, Any]:
 
 
 def size_of(value: Any) -> int:
-    """Return how many bytes are sent, with the last message."""
+    """Return the number of bytes that are sent, including the last message."""
     return encode(value).size + 1
 
 
@@ -180,8 +180,8 @@ def test_all_bytes_come_over_the_group_in_place(job: Callable[..., Job], assert_
     assert here.bytes_sent == size_of(state())
 
 
-def test_a_state_is_that_of_one_source_though_others_hold_other_bits(job: Callable[..., Job]) -> None:
-    """No checksum would tell, and states may differ: half of one random state and half of another is none."""
+def test_the_state_comes_from_one_source_even_if_the_sources_differ(job: Callable[..., Job]) -> None:
+    """No checksum would detect a mix, and halves of two different random states are not a valid state."""
     here = job(4)
     for number, member in enumerate(here.members[:-1]):
         member.publish("v", {f"w{i}": torch.full((300_000,), float(number)) for i in range(8)})
@@ -189,10 +189,10 @@ def test_a_state_is_that_of_one_source_though_others_hold_other_bits(job: Callab
     assert len({float(value) for tensor in got.values() for value in tensor.unique()}) == 1
 
 
-def test_each_of_several_joiners_has_a_source_of_its_own_if_there_are_so_many(
+def test_each_joiner_gets_its_own_source_if_there_are_enough_sources(
     job: Callable[..., Job], assert_same: Same
 ) -> None:
-    """Else they serve each other, over HTTP."""
+    """With fewer sources, the joiners serve each other over HTTP."""
     here = job(4)
     for sources, joining in ((here.members[:2], here.members[2:]), (here.members[:1], here.members[1:])):
         for group in here.groups:
@@ -229,7 +229,7 @@ def test_a_group_with_two_devices_uses_both(job: Callable[..., Job], assert_same
 
 
 def test_large_tensors_are_not_copied_wherever_a_chunk_begins(job: Callable[..., Job]) -> None:
-    """Copies into new memory took more than half of the time."""
+    """Copying into new memory would take more than half of the time."""
     sent, into = ([torch.full((3 * CHUNK // 8,), fill + i) for i in range(10)] for fill in (1.0, 20.0))
     here = job(2)
     here.publish(sent)
@@ -238,7 +238,7 @@ def test_large_tensors_are_not_copied_wherever_a_chunk_begins(job: Callable[...,
     for group, tensors in zip(here.groups, (sent, into), strict=True):
         first = [(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes) for tensor in tensors]
         assert len(group.places) == 11
-        places = group.places[:-1]  # without that of the last message
+        places = group.places[:-1]  # Omit the last message.
         assert all(any(low <= place < high for low, high in first) for place in places)
 
 
@@ -266,7 +266,7 @@ def test_one_transport_moves_several_states_one_after_the_other(
 def test_a_group_that_breaks_half_way_is_finished_over_http(
     job: Callable[..., Job], assert_same: Same, into: Any
 ) -> None:
-    """What has come is compared with the checksums: a bit that was flipped does not stay, the rest does."""
+    """The received data is compared with the checksums: a corrupt chunk is replaced and the rest is kept."""
     here, seen = job(2, timeout_s=0.5), list[Progress]()
     here.groups[0].flip = True
     here.groups[1].recv_left = 5
@@ -274,14 +274,15 @@ def test_a_group_that_breaks_half_way_is_finished_over_http(
     got = here.members[1].fetch(here.sources, "v", into, deadline_s=20, progress=seen.append)
     assert_same(got, state())
     assert seen[-1].bytes_done == seen[-1].bytes_total
-    most = seen[-1].bytes_total if into is None else 6 * CHUNK  # new memory may hold more, of a state before
+    # Newly allocated memory may happen to hold more chunks from an earlier state.
+    most = seen[-1].bytes_total if into is None else 6 * CHUNK
     assert 0 < seen[-1].bytes_kept < most
 
 
-def test_memory_that_changes_before_all_is_sent_does_not_count(
+def test_data_from_memory_that_changed_during_the_send_is_discarded(
     job: Callable[..., Job], assert_same: Same, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This group cannot be aborted: the source goes on sending what lies there, and only its word is left."""
+    """This group cannot be aborted: the source keeps sending changed memory, and can only report that."""
     monkeypatch.setattr("transport.source.memory.CUT_WAIT_S", 0.0)
     here, live = job(2, timeout_s=1.0), state()
 
@@ -298,7 +299,7 @@ def test_memory_that_changes_before_all_is_sent_does_not_count(
 def test_a_source_that_does_not_send_costs_the_timeout_and_no_more(
     job: Callable[..., Job], assert_same: Same
 ) -> None:
-    """gloo then gives the whole group up; HTTP must bring what all the others owe as well."""
+    """gloo then fails the whole group, so the data from all other sources must come over HTTP too."""
     here = job(3, timeout_s=0.5)
     here.groups[0].mute = True
     here.publish(state())
@@ -307,7 +308,7 @@ def test_a_source_that_does_not_send_costs_the_timeout_and_no_more(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_a_source_that_is_killed_half_way_costs_only_what_it_owed(
+def test_only_the_unsent_data_of_a_killed_source_is_fetched_again(
     job: Callable[..., Job], assert_same: Same
 ) -> None:
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -323,17 +324,17 @@ def test_a_source_that_is_killed_half_way_costs_only_what_it_owed(
             here.sources.insert(0, child.stdout.readline().strip())
             begun = time.monotonic()
             assert_same(here.fetch(state(0.0)), state())
-            assert time.monotonic() - begun < 8  # not the timeout of 10 s: its death is noticed
+            assert time.monotonic() - begun < 8  # The death is noticed before the timeout of 10 s.
             assert child.wait(10) == -signal.SIGKILL
         finally:
             child.kill()
 
 
 @pytest.mark.parametrize("hands_over", [True, False])
-def test_on_one_machine_memory_is_read_where_the_source_hands_it_over(
+def test_on_one_host_memory_is_read_directly_if_the_source_shares_it(
     job: Callable[..., Job], assert_same: Same, hands_over: bool
 ) -> None:
-    """That takes half of the time; from a source that does not, the bytes come over HTTP."""
+    """Direct reads take half the time. A source that does not share its memory sends over HTTP."""
     here = job(2)
     here.members[0].close()
     here.members[0] = member_of(here.groups[0], same_host=hands_over)
@@ -366,7 +367,7 @@ def test_without_a_group_all_goes_over_http(job: Callable[..., Job], assert_same
     assert here.bytes_sent == 0
 
 
-def test_nobody_writes_into_the_destination_after_the_deadline(job: Callable[..., Job]) -> None:
+def test_nothing_writes_to_the_destination_after_the_deadline(job: Callable[..., Job]) -> None:
     here = job(2, timeout_s=5.0)
     with pytest.raises(TransportTimeout):
         here.fetch(state(0.0), deadline_s=0.3)
@@ -376,7 +377,7 @@ def test_nobody_writes_into_the_destination_after_the_deadline(job: Callable[...
 def test_small_tensors_take_little_memory_however_many_there_are(
     job: Callable[..., Job], assert_same: Same
 ) -> None:
-    """They are copied to be sent together; without a limit in bytes, the state would be there twice."""
+    """Small tensors are copied into shared messages, which would duplicate the state without a size limit."""
     many = [torch.full((60_000,), float(i)) for i in range(150)]
     limit = (pg.UNDER_WAY + 1) * (pg.SHARED + pg.LARGE)
     here = job(2)

@@ -1,4 +1,4 @@
-"""A fetch tells how far it is and who sends how fast: to a callback, and to the log."""
+"""A fetch reports its progress and the rate of each source to a callback and to the log."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def new_state(megabytes: int) -> dict[str, torch.Tensor]:
     return {f"p{i}": torch.randint(0, 256, (MB,), dtype=torch.uint8) for i in range(megabytes)}
 
 
-def test_progress_tells_bytes_and_rates_source_by_source(make_transport: Make) -> None:
+def test_progress_reports_the_bytes_and_rate_of_each_source(make_transport: Make) -> None:
     state = new_state(16)
     into = {name: tensor + (name != "p3") for name, tensor in state.items()}
     sources = [make_transport(chunk_bytes=256 * KB) for _ in range(2)]
@@ -53,7 +53,7 @@ def test_the_log_gets_one_line_at_the_end(make_transport: Make, caplog: pytest.L
 
 
 @pytest.mark.slow
-def test_a_source_below_the_floor_is_warned_of_once_by_its_address(
+def test_a_source_below_the_minimum_rate_gets_one_warning_with_its_address(
     make_transport: Make, make_proxy: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     state = {"w": torch.randint(0, 256, (300 * KB,), dtype=torch.uint8)}

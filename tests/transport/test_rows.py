@@ -1,4 +1,4 @@
-"""A box of a tensor is described in a few numbers, and gathered without touching anything else."""
+"""A slice (box) of a tensor is described by a few numbers, and gathered without reading other memory."""
 
 from __future__ import annotations
 
@@ -56,6 +56,6 @@ def test_shards_of_the_first_dimension_are_one_run() -> None:
         ";".join(["0,1,0,1"] * 400), "0,1,0,1" + ",1,1" * 70,
     ],
 )  # fmt: skip
-def test_rows_that_make_no_sense_are_refused(text: str) -> None:
+def test_invalid_rows_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"rows|bytes|invalid literal"):
         parse(text, 100)

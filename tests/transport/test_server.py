@@ -1,4 +1,4 @@
-"""The server speaks HTTP that curl and safetensors understand, and keeps strangers from doing harm."""
+"""The server speaks HTTP that curl and safetensors understand, and is safe from unauthenticated clients."""
 
 from __future__ import annotations
 
@@ -90,12 +90,12 @@ def test_single_ranges_are_answered_as_rfc_9110_says(source: HTTPTransport) -> N
         assert get(source, FILE, Range=spec)[0] == 200, spec
 
 
-def test_a_range_of_an_empty_body_lies_outside() -> None:
+def test_a_range_of_an_empty_body_is_unsatisfiable() -> None:
     assert parse_range("bytes=0-", 0) == ()
     assert parse_range("bytes=-5", 0) == ()
 
 
-def test_conditions_protect_a_reader_from_another_state(source: HTTPTransport) -> None:
+def test_conditional_requests_protect_a_reader_from_a_changed_state(source: HTTPTransport) -> None:
     etag = get(source, FILE, "HEAD")[1]["ETag"]
     assert get(source, FILE, If_Match=etag)[0] == 200
     assert get(source, FILE, If_Match="*", Range="bytes=0-3")[0] == 206
@@ -106,7 +106,7 @@ def test_conditions_protect_a_reader_from_another_state(source: HTTPTransport) -
     assert get(source, FILE, If_Range='"other"', Range="bytes=0-3")[0] == 200
 
 
-def test_head_gives_the_head_of_get(source: HTTPTransport) -> None:
+def test_head_returns_the_same_headers_as_get(source: HTTPTransport) -> None:
     status, headers, body = get(source, FILE, "HEAD")
     assert (status, body) == (200, b"")
     assert headers == get(source, FILE)[1]
@@ -174,18 +174,18 @@ def raw(transport: HTTPTransport, data: bytes, timeout: float = 10.0) -> bytes:
         b"GET /?" + b"&".join(b"a=%d" % i for i in range(50)) + b" HTTP/1.1\r\n\r\n",
     ],
 )
-def test_malformed_heads_are_refused(source: HTTPTransport, head: bytes) -> None:
+def test_malformed_headers_are_refused(source: HTTPTransport, head: bytes) -> None:
     assert raw(source, head).startswith(b"HTTP/1.1 400 ")
 
 
-def test_an_endless_head_is_cut_short(source: HTTPTransport) -> None:
+def test_endless_headers_are_refused(source: HTTPTransport) -> None:
     answer = raw(source, b"GET / HTTP/1.1\r\nx: " + b"a" * 17_000)
     assert answer.startswith(b"HTTP/1.1 431 ")
 
 
 @pytest.mark.timing
-def test_a_client_that_sends_its_head_byte_by_byte_is_dropped(make_transport: Make) -> None:
-    """A slow-loris keeps each wait short; it is the whole head that has a time limit."""
+def test_a_client_that_sends_its_headers_byte_by_byte_is_dropped(make_transport: Make) -> None:
+    """A slow-loris client keeps each pause short, so the time limit applies to the headers as a whole."""
     source = make_transport(limits=Limits(head_s=0.3))
     url = urlsplit(source.address)
     begun = time.monotonic()
@@ -204,7 +204,7 @@ def test_a_client_that_sends_its_head_byte_by_byte_is_dropped(make_transport: Ma
     assert time.monotonic() - begun < limit(2)
 
 
-def test_strangers_cannot_take_all_places(make_transport: Make) -> None:
+def test_unauthenticated_clients_cannot_use_up_all_connections(make_transport: Make) -> None:
     source = make_transport(limits=Limits(connections=4, head_s=30))
     source.publish("v", STATE)
     url = urlsplit(source.address)
@@ -220,7 +220,7 @@ def test_strangers_cannot_take_all_places(make_transport: Make) -> None:
 
 @pytest.mark.timing
 def test_requests_on_one_connection_do_not_wait_for_each_other(source: HTTPTransport) -> None:
-    """A lost TCP_NODELAY shows as 40 ms per request."""
+    """Without TCP_NODELAY, each request would take 40 ms."""
     url = urlsplit(source.address)
     connection = HTTPConnection(url.hostname or "", url.port, timeout=10)
     times = []
@@ -247,7 +247,7 @@ def test_close_returns_although_clients_are_connected(make_transport: Make) -> N
         socket.create_connection((url.hostname, url.port), 10)
 
 
-def test_it_listens_only_where_it_was_told_to(make_transport: Make) -> None:
+def test_the_server_listens_only_on_its_bind_address(make_transport: Make) -> None:
     source = make_transport(bind="127.0.0.2")
     with pytest.raises(OSError, match="refused"):
         socket.create_connection(("127.0.0.1", urlsplit(source.address).port), 10)

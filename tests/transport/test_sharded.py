@@ -1,4 +1,4 @@
-"""A state that is sharded over some ranks is fetched by another number of them, each its part alone."""
+"""A sharded state is fetched by a different number of ranks, each of which receives only its own part."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MB = 1 << 20
 
 
 class Ranks:
-    """A group of ranks in processes, and what they say."""
+    """A group of rank processes and their output."""
 
     def __init__(
         self, target: Callable[..., None], size: int, store: Path, *, trainer: object = False
@@ -95,10 +95,10 @@ def test_each_rank_fetches_only_its_part(
 
 @pytest.mark.parametrize("here", [(2,), (3,), (1, 2)], ids=str)
 @pytest.mark.slow
-def test_tensor_parallelism_under_fsdp_is_cut_anew(
+def test_tensor_parallelism_under_fsdp_is_resharded(
     start: Callable[..., Ranks], here: tuple[int, ...]
 ) -> None:
-    """Weights and moments that both cut along one dimension, from 2 x 2 ranks."""
+    """FSDP and tensor parallelism shard the weights and moments along the same dimension, on 2 x 2 ranks."""
     sources = start(shard_process.source_with_mesh, 4, trainer=(2, 2))
     joiners = start(shard_process.joiner_with_mesh, math.prod(here), trainer=here)
     joiners.hear()
@@ -109,7 +109,7 @@ def test_tensor_parallelism_under_fsdp_is_cut_anew(
 
 
 def whole(fill: float = 0.0) -> dict[str, Any]:
-    """A state without DTensors to receive into, of the kind that the shards make up."""
+    """Return a destination state without DTensors that matches the unsharded state."""
     state: dict[str, Any] = shard_process.whole_tensors(fill)
     state["everywhere"] = torch.zeros(1003, 200)
     state["tied"] = state["first"]
@@ -151,7 +151,7 @@ def test_a_flipped_bit_in_a_box_is_fetched_again(
     assert "wrong checksum" in caplog.text
 
 
-def test_a_source_that_breaks_off_loses_its_part_to_another_of_the_same_shard(
+def test_another_source_of_the_same_shard_takes_over_from_one_that_disconnects(
     make_transport: Make, make_proxy: Callable[..., Any], shards: list[list[str]]
 ) -> None:
     broken = make_proxy(shards[1][0], lambda proxy, before, data: data if proxy.bytes_sent < 2 * MB else None)
@@ -170,7 +170,7 @@ def test_a_shard_without_a_source_is_an_error_that_names_it(
         make_transport().fetch_shards([shards[0], [gone.address]], "v", whole(), deadline_s=60)
 
 
-def test_what_the_shards_do_not_hold_or_what_does_not_fit_is_refused(
+def test_incomplete_shards_or_a_mismatched_destination_are_refused(
     make_transport: Make, shards: list[list[str]]
 ) -> None:
     joiner = make_transport()
@@ -195,7 +195,7 @@ def test_boxes_are_covered_by_disjoint_ones_and_equal_ones_share_the_work() -> N
     assert cover(Box((), ()), [Box((), ())], 5) == [(0, Box((), ()))]
 
 
-def test_boxes_are_cut_into_small_ones() -> None:
+def test_large_boxes_are_split_into_small_ones() -> None:
     box = Box((2, 3, 4), (3, 5, 7))
     parts = list(pieces(box, 10))
     assert all(part.size <= 10 for part in parts)

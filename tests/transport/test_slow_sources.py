@@ -1,4 +1,4 @@
-"""What a slow source owes is asked of others, soon at the end of a fetch, and no byte comes twice."""
+"""Other sources take over from a slow source, sooner near the end of a fetch, without duplicate transfers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MB = 1 << 20
 def test_the_rest_of_the_last_chunk_comes_from_a_source_that_is_idle(
     make_transport: Make, make_proxy: Callable[..., Any], wrong: bool
 ) -> None:
-    """One source crawls inside of its only chunk, with wrong bits or right ones; another is idle."""
+    """One source is very slow within its only chunk, with wrong or correct data, while another is idle."""
     state = {"w": torch.randint(0, 256, (2 * MB,), dtype=torch.uint8)}
     into = {"w": torch.zeros_like(state["w"])}
     sources = [make_transport(chunk_bytes=MB) for _ in range(2)]
@@ -48,7 +48,7 @@ def test_the_rest_of_the_last_chunk_comes_from_a_source_that_is_idle(
 
 
 def test_a_quick_but_wrong_source_does_no_harm(make_transport: Make, make_proxy: Callable[..., Any]) -> None:
-    """The one source is slow but right, the other quick but wrong."""
+    """One source is slow but correct, and the other is fast but wrong."""
     state = {"w": torch.randint(0, 256, (4 * MB,), dtype=torch.uint8)}
     into = {"w": torch.zeros_like(state["w"])}
     sources = [make_transport(chunk_bytes=MB) for _ in range(2)]
@@ -66,7 +66,7 @@ def test_a_quick_but_wrong_source_does_no_harm(make_transport: Make, make_proxy:
 def test_an_extent_that_takes_too_long_is_given_to_others_long_before_the_end(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:
-    """Its source is never silent, and the others are busy, so that neither of these ends it."""
+    """The slow source is never silent and the others are busy, so no stall or idle stream causes this."""
     state = {"w": torch.randint(0, 256, (28 * MB,), dtype=torch.uint8)}
     into = {"w": torch.zeros_like(state["w"])}
     sources = [make_transport(chunk_bytes=MB // 4) for _ in range(3)]
@@ -110,13 +110,13 @@ def mortal() -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_a_source_killed_at_half_costs_hardly_any_byte_twice(
+def test_few_bytes_are_sent_twice_when_a_source_is_killed_half_way(
     make_transport: Make,
     make_proxy: Callable[..., Any],
     mortal: tuple[subprocess.Popen[str], str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Three sources; all that they send is counted on the way."""
+    """There are three sources, and everything that they send is counted."""
     monkeypatch.setattr("transport.joiner.fetch.PROGRESS_S", 0.0)
     process, address = mortal
     state = make_state(5, 64)

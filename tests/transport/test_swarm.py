@@ -1,4 +1,4 @@
-"""Joiners serve each other what they have verified, so that many cost the sources about what one does."""
+"""Joiners serve each other verified chunks, so many joiners load the sources about as much as one."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_the_part_of_a_dead_late_or_slow_joiner_is_shared_out_among_the_rest() -
     assert wanted(swarm, slow, now=60.0) == [*range(10), 12]
 
 
-def test_what_another_joiner_has_comes_from_there_unless_that_is_slow() -> None:
+def test_chunks_are_fetched_from_another_joiner_unless_it_is_slow() -> None:
     swarm = Swarm(40, 2, 0, 0.0)
     (other,) = peers(1, have=mask(40, (0, 5), (20, 40)))
     assert wanted(swarm, [other]) == list(range(5, 20))
@@ -66,7 +66,7 @@ def test_what_another_joiner_has_comes_from_there_unless_that_is_slow() -> None:
     assert wanted(swarm, [other]) == list(range(40))
 
 
-def test_large_swarms_are_cut_and_strangers_stay_alone() -> None:
+def test_large_swarms_are_split_and_an_unlisted_joiner_fetches_alone() -> None:
     everyone = [f"j{i}" for i in range(40)]
     assert neighbours(everyone, "j17") == (everyone[16:32], 1)
     assert len(neighbours(everyone, "j0")[0]) == MAX_SWARM
@@ -74,7 +74,7 @@ def test_large_swarms_are_cut_and_strangers_stay_alone() -> None:
 
 
 class Joiner:
-    """One that fetches in a thread."""
+    """A joiner that fetches in a thread."""
 
     def __init__(self, transport: HTTPTransport, like: dict[str, torch.Tensor]) -> None:
         self.transport = transport
@@ -112,7 +112,7 @@ def forward(proxy: Any, before: int, data: bytes) -> bytes:
 
 
 def paced(proxy: Any, before: int, data: bytes) -> bytes:
-    """About 15 MB/s and connection, so that the source is what limits."""
+    """Limit each connection to about 15 MB/s, so that the source is the bottleneck."""
     proxy.stop.wait(0.004)
     return data
 
@@ -163,7 +163,7 @@ def test_a_joiner_that_dies_while_it_serves_is_replaced(
 def test_joiners_go_on_without_the_source_when_they_hold_all_of_it_together(
     make_transport: Make, make_proxy: Callable[..., Any], wait_until: Wait
 ) -> None:
-    """One has everything; the source is gone when the other has only begun."""
+    """One joiner has the whole state, and the source disappears just after the other joiner has started."""
     state = new_state(64)
     source = make_transport(chunk_bytes=256 * KB)
     source.publish("v", state)
@@ -184,10 +184,8 @@ def test_joiners_go_on_without_the_source_when_they_hold_all_of_it_together(
 
 
 @pytest.mark.slow
-def test_what_a_joiner_serves_ends_with_withdraw(
-    make_transport: Make, make_proxy: Callable[..., Any]
-) -> None:
-    """After it the tensors may change; who still reads is cut off, and gets nothing wrong."""
+def test_a_joiner_stops_serving_after_withdraw(make_transport: Make, make_proxy: Callable[..., Any]) -> None:
+    """After `withdraw` the tensors may change, so readers are disconnected and get no wrong data."""
     state = new_state(64)
     source = make_transport(chunk_bytes=256 * KB)
     source.publish("v", state)
@@ -210,7 +208,7 @@ def test_what_a_joiner_serves_ends_with_withdraw(
 
 
 @pytest.mark.slow
-def test_a_joiner_that_sends_wrong_bytes_is_found_out(
+def test_a_joiner_that_sends_wrong_bytes_is_detected(
     make_transport: Make, make_proxy: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     state = new_state(64)

@@ -1,4 +1,4 @@
-"""Threads that wait for work: they are used again, never lost, and gone in the end."""
+"""The threads of a pool are reused, never leaked, and exit when the pool closes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def idle() -> int:
 
 
 def make_idle(pool: ThreadPool, num: int) -> None:
-    """See that so many threads wait for work."""
+    """Wait until the given number of threads are idle."""
     gate = threading.Event()
     tasks = [pool.start(gate.wait, IDLE) for _ in range(num)]
     gate.set()
@@ -30,7 +30,7 @@ def make_idle(pool: ThreadPool, num: int) -> None:
         task.wait()
 
 
-def test_a_thread_that_has_ended_its_work_takes_the_next(pool: ThreadPool) -> None:
+def test_a_thread_that_has_finished_a_task_takes_the_next(pool: ThreadPool) -> None:
     make_idle(pool, 1)
     seen: set[int] = set()
     for _ in range(20):
@@ -39,7 +39,7 @@ def test_a_thread_that_has_ended_its_work_takes_the_next(pool: ThreadPool) -> No
     assert len(seen) <= 2, "one that is about to be idle may just be missed"
 
 
-def test_work_is_done_side_by_side_however_much_there_is(pool: ThreadPool) -> None:
+def test_any_number_of_tasks_run_in_parallel(pool: ThreadPool) -> None:
     num = 3 * MAX_IDLE
     together = threading.Barrier(num)
     tasks = [pool.start(lambda: _meet(together), "work") for _ in range(num)]
@@ -50,7 +50,7 @@ def _meet(together: threading.Barrier) -> None:
     together.wait(5.0)
 
 
-def test_no_more_threads_wait_than_may(pool: ThreadPool) -> None:
+def test_the_number_of_idle_threads_is_limited(pool: ThreadPool) -> None:
     before = threading.active_count()
     together = threading.Barrier(3 * MAX_IDLE)
     for _ in range(3 * MAX_IDLE):
@@ -69,8 +69,10 @@ def test_a_thread_is_named_after_its_work(pool: ThreadPool) -> None:
     assert names == ["transport-fetch"]
 
 
-def test_work_that_fails_has_ended_and_is_told(pool: ThreadPool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever waits for it must not wait for ever."""
+def test_a_failed_task_counts_as_finished_and_is_reported(
+    pool: ThreadPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A caller that waits for the task must not wait forever."""
     told: list[type[BaseException]] = []
     monkeypatch.setattr(threading, "excepthook", lambda args: told.append(args.exc_type))
     assert pool.start(lambda: [][0], "work").wait(5.0)
@@ -87,7 +89,7 @@ def test_close_leaves_no_idle_thread_and_waits_for_no_work() -> None:
         task = pool.start(lambda: _wait(begun, gate), "work")
         assert begun.wait(5.0)
     for thread in [thread for thread in threading.enumerate() if thread.name == IDLE]:
-        thread.join(5.0)  # one that was about to be idle
+        thread.join(5.0)  # This thread was about to become idle.
     assert idle() == before
     assert not task.wait(0.0)
     gate.set()
@@ -99,8 +101,8 @@ def _wait(begun: threading.Event, gate: threading.Event) -> None:
     gate.wait(5.0)
 
 
-def test_a_forked_child_begins_anew(pool: ThreadPool) -> None:
-    """The threads that are idle here are not there; what is given to one of them would never be done."""
+def test_a_forked_child_starts_with_an_empty_pool(pool: ThreadPool) -> None:
+    """The parent's idle threads do not exist in the child, so tasks given to them would never run."""
     make_idle(pool, 2)
     child = os.fork()
     if child == 0:

@@ -1,4 +1,4 @@
-"""The same over TLS, where tensors' memory goes through OpenSSL in slices."""
+"""Test fetches over TLS, where tensor memory passes through OpenSSL in slices."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def make_secure(make_transport: Make, certificate: tuple[Path, Path]) -> Make:
     return make
 
 
-def test_a_state_travels_over_tls(make_secure: Make) -> None:
+def test_a_state_is_fetched_over_tls(make_secure: Make) -> None:
     state: dict[str, Any] = {
         "w": torch.randint(0, 256, (20 << 20,), dtype=torch.uint8),
         "s": {f"p{i}": torch.randn(9) for i in range(50)},
@@ -76,7 +76,7 @@ def test_plain_http_to_a_tls_source_is_an_error(make_secure: Make, make_transpor
 
 @pytest.mark.slow
 def test_after_withdraw_the_rest_comes_from_a_copy(make_secure: Make) -> None:
-    """OpenSSL may hold live memory for as long as the peer takes nothing, but for one piece only."""
+    """OpenSSL may hold live memory for as long as the client does not read, but only one piece of it."""
     state = {f"p{i}": torch.randint(0, 256, (16 << 20,), dtype=torch.uint8) for i in range(4)}
     right = {name: tensor.clone() for name, tensor in state.items()}
     source, joiner = make_secure(chunk_bytes=1 << 20), make_secure(streams=1)

@@ -1,4 +1,4 @@
-"""After `withdraw` the tensors may change, and those who were fetching get what they were promised."""
+"""After `withdraw` the tensors may change, and fetches in progress still receive the published state."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def copies(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 @pytest.fixture
 def slow(make_proxy: Callable[..., Proxy]) -> Callable[[HTTPTransport], str]:
-    """Put a thin pipe before a source."""
+    """Put a proxy with low bandwidth in front of a source."""
 
     def put(source: HTTPTransport) -> str:
         return make_proxy(source.address, lambda proxy, before, data: proxy.stop.wait(0.001) or data).address
@@ -48,7 +48,7 @@ def slow(make_proxy: Callable[..., Proxy]) -> Callable[[HTTPTransport], str]:
 
 @pytest.fixture
 def far(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Send as between machines."""
+    """Send through the socket, as between hosts."""
     monkeypatch.setattr("transport.wire.is_local", lambda sock: False)
 
 
@@ -59,7 +59,7 @@ def far(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_slow_joiner_gets_the_rest_although_training_goes_on(
     make_transport: Make, slow: Callable[[HTTPTransport], str], assert_same: Any, snapshot: bool
 ) -> None:
-    """Nobody waits for it: `withdraw` takes as long as a copy does."""
+    """The source does not wait for the joiner: `withdraw` takes only as long as a copy."""
     state = make_state(48)
     right, into = copies(state), {name: torch.zeros_like(tensor) for name, tensor in state.items()}
     source, joiner = make_transport(chunk_bytes=MB), make_transport(streams=2)
@@ -87,8 +87,10 @@ def test_a_slow_joiner_gets_the_rest_although_training_goes_on(
     assert torch.equal(other["other"], torch.ones(5))
 
 
-def test_what_nobody_is_owed_is_not_copied(make_transport: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A fetch that is over is owed nothing, whatever it said last."""
+def test_chunks_that_no_fetch_needs_are_not_copied(
+    make_transport: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A finished fetch needs no chunks, whatever it last reported."""
     made: list[int] = []
     monkeypatch.setattr("transport.source.publication.copy_of", lambda size, *_: made.append(size))
     source, state = make_transport(), make_state(16)
@@ -121,10 +123,10 @@ def test_the_copy_is_freed_when_the_joiner_is_gone(
     wait_until(lambda: copy[0]() is None, "the copy was freed")
 
 
-def test_a_part_that_was_received_does_not_decide_for_a_whole_state_after_it(
+def test_a_joiners_partial_publication_does_not_hide_a_later_whole_state(
     make_transport: Make, slow: Callable[[HTTPTransport], str], assert_same: Any
 ) -> None:
-    """A fetch may begin to serve its part after `publish` has withdrawn all else: then both are there."""
+    """A fetch may start serving its chunks after `publish` has withdrawn the rest, so both can exist."""
     state, between, late = make_state(12), make_transport(chunk_bytes=MB), make_transport(streams=1)
     source = make_transport(chunk_bytes=MB)
     source.publish("v", {"p": torch.ones(MB)})
@@ -144,10 +146,10 @@ def test_a_part_that_was_received_does_not_decide_for_a_whole_state_after_it(
     assert_same(got, right)
 
 
-def test_strangers_to_a_withdrawn_state_do_not_get_it(
+def test_a_new_fetch_does_not_get_a_withdrawn_state(
     make_transport: Make, slow: Callable[[HTTPTransport], str]
 ) -> None:
-    """Only some of its bytes are there."""
+    """The copy holds only some of the state's bytes."""
     source, joiner = make_transport(chunk_bytes=MB), make_transport(streams=1)
     source.publish("v", make_state(32))
     errors: list[Exception] = []
@@ -166,8 +168,8 @@ def test_strangers_to_a_withdrawn_state_do_not_get_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [False, True])
-def test_an_answer_to_any_client_is_ended_from_the_copy(make_transport: Make, snapshot: bool) -> None:
-    """curl names no fetch; it is owed the rest of what it is being sent, whatever is published meanwhile."""
+def test_a_response_to_any_client_is_completed_from_the_copy(make_transport: Make, snapshot: bool) -> None:
+    """curl sends no fetch ID, but still gets the rest of its response, whatever is published meanwhile."""
     source, state = make_transport(), make_state(48)
     right = encode(state, version="v").tobytes()
     source.publish("v", state, snapshot=snapshot)
@@ -204,7 +206,7 @@ def test_a_snapshot_is_what_was_published(
     assert len(places) <= 2, "memory is used again"
 
 
-def test_memory_that_somebody_may_still_read_is_not_used_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_that_a_client_may_still_read_is_not_reused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("transport.source.memory.CUT_WAIT_S", 0.01)
     memory, cuts = copy_of(5, [(1, iter([memoryview(bytearray(b"abc"))]))]), list[int]()
     assert memory.copy is not None
@@ -229,12 +231,12 @@ class Visitor:
         self.was_cut = True
 
 
-def test_what_is_owed_is_what_no_connected_fetch_has_said_it_has() -> None:
+def test_a_chunk_is_owed_while_a_connected_fetch_has_not_reported_it() -> None:
     visits = Visits(10, 100)
     a, b, curl = Visitor(), Visitor(), Visitor()
     assert not visits.owed().any()
     visits.see(a, "f", "")
-    assert visits.owed().all()  # nothing is known of it yet
+    assert visits.owed().all()  # The fetch has not reported its chunks yet.
     have = ~visits.owed()
     have[:7] = True
     visits.see(b, "f", dump(have))
@@ -251,7 +253,7 @@ def test_what_is_owed_is_what_no_connected_fetch_has_said_it_has() -> None:
 
 
 @pytest.mark.parametrize("have", ["x", "AAAA" * 9, "\u00ff", "===="])
-def test_a_fetch_that_talks_nonsense_is_owed_everything(have: str) -> None:
+def test_a_fetch_with_an_invalid_bitmap_is_owed_every_chunk(have: str) -> None:
     visits = Visits(10, 100)
     visits.see(Visitor(), "f", have)
     assert visits.owed().all()
@@ -260,8 +262,8 @@ def test_a_fetch_that_talks_nonsense_is_owed_everything(have: str) -> None:
 @pytest.mark.parametrize("same_host", [False, True])
 @pytest.mark.slow
 def test_no_moment_of_withdrawal_mixes_two_states(make_transport: Make, same_host: bool) -> None:
-    """Whatever a joiner gets is what was published; and what it has begun to get, it gets."""
-    # Tensors so small that torch needs no second thread for them, which on a busy machine comes late.
+    """A joiner only ever receives a published state, and a fetch that has started completes."""
+    # The tensors are so small that torch needs no second thread, which would be late on a busy machine.
     state = {f"p{i}": torch.zeros(1 << 15, dtype=torch.int32) for i in range(32)}
     source = make_transport(chunk_bytes=MB // 4, same_host=same_host)
     joiner = make_transport(same_host=same_host, streams=3)
@@ -276,7 +278,7 @@ def test_no_moment_of_withdrawal_mixes_two_states(make_transport: Make, same_hos
         seen, errors = threading.Event(), list[TransportError]()
 
         def join(number: int = number, seen: threading.Event = seen, errors: Any = errors) -> None:
-            limit_s = 20.0 if number % 2 else 0.3  # one that comes too late waits in vain
+            limit_s = 20.0 if number % 2 else 0.3  # A fetch that starts too late waits until its deadline.
             try:
                 joiner.fetch(
                     [source.address], f"{number}", into, deadline_s=limit_s, progress=lambda _: seen.set()
