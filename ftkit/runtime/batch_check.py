@@ -97,9 +97,11 @@ class BatchCheck:
         if not self._steps_left:
             return
         if self._hash:
-            others = [value for slot, value in enumerate(slots) if slot != place % SLOTS]
+            others = [value for slot, value in enumerate(slots) if value and slot != place % SLOTS]
             self._identical.add(self._hash, matches=self._hash in others)
-            self._repeated.add(self._hash, matches=self._hash in self._before)
+            # If the peers repeat their batches too, the job has begun another epoch in the same order.
+            is_new_epoch = bool(others) and self._before.issuperset(others)
+            self._repeated.add(self._hash, matches=self._hash in self._before and not is_new_epoch)
         new = [value for value in dict.fromkeys(slots) if value and value not in self.seen]
         self.seen = [*self.seen, *new][:_REMEMBERED]
         self._steps_left -= 1
