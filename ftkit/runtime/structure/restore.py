@@ -60,10 +60,7 @@ class Restoration:
         for optimizer, spec, options in zip(
             self._optimizers, self._theirs.optimizers, self._options, strict=False
         ):
-            # Training adds groups, so more groups here mean another script, which the load should refuse.
-            if blueprints.name_of(type(optimizer)) == spec.kind and len(optimizer.param_groups) <= len(
-                spec.groups
-            ):
+            if blueprints.name_of(type(optimizer)) == spec.kind and not _is_split_further(optimizer, spec):
                 self._optimizer(optimizer, spec, options)
 
     def finish(self) -> None:
@@ -235,6 +232,10 @@ class Restoration:
             [self._optimized(number, before, index) for number in group]
             for index, group in enumerate(spec.groups)
         ]
+        if len(optimizer.param_groups) > len(groups):  # the remaining groups may have moved up
+            del optimizer.param_groups[len(groups) :]
+            for group, values in zip(optimizer.param_groups, options, strict=True):
+                group.update(values)
         for group, parameters in zip(optimizer.param_groups, groups, strict=False):
             if not _same(group["params"], parameters):
                 group["params"] = parameters
@@ -261,6 +262,15 @@ class Restoration:
         orphan = nn.Parameter(self._zeros(what, spec, None), spec.requires_grad)
         next(iter(self._models.values())).parameters[orphan] = spec.shape  # for the next replica that joins
         return self._take(number, orphan)
+
+
+def _is_split_further(optimizer: torch.optim.Optimizer, spec: OptimizerSpec) -> bool:
+    """Return whether an optimizer has more groups than the source's, although the source has lost nothing.
+
+    That means another script, whose state the load should refuse.
+    """
+    own = [group["params"] for group in optimizer.param_groups]
+    return len(own) > len(spec.groups) and sum(map(len, own)) <= sum(map(len, spec.groups))
 
 
 def _set_children(module: nn.Module, spec: ModuleSpec, modules: Mapping[int, nn.Module | None]) -> None:
