@@ -14,7 +14,7 @@ from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_st
 from ftkit.runtime.digest import checksum
 
 _SMALL_BYTES = 4096
-"""The contents of CPU buffers up to this size are compared in every step, which takes under a microsecond."""
+"""So many leading bytes of each CPU buffer are compared in every step, which takes under a microsecond."""
 
 
 class Slot(NamedTuple):
@@ -28,6 +28,11 @@ class Slot(NamedTuple):
     def is_statistic(self) -> bool:
         """Whether it is a running statistic of BatchNorm, which a training forward pass does not read."""
         return keeps_running_statistics(self.module)
+
+    @property
+    def is_small(self) -> bool:
+        """Whether a copy of it in every step costs next to nothing."""
+        return self.tensor.is_cpu and self.tensor.nbytes <= _SMALL_BYTES
 
 
 class Mark(NamedTuple):
@@ -151,8 +156,8 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 def _stamp(tensor: torch.Tensor) -> tuple[object, ...]:
     version = 0 if tensor.is_inference() else versions([tensor])[0]
     address, size = tensor.data_ptr(), tensor.nbytes
-    is_small = address and size <= _SMALL_BYTES and tensor.is_cpu and tensor.is_contiguous()
-    return version, address, size, ctypes.string_at(address, size) if is_small else None
+    is_readable = address and tensor.is_cpu and tensor.is_contiguous()
+    return version, address, size, ctypes.string_at(address, min(size, _SMALL_BYTES)) if is_readable else None
 
 
 def _scalars(module: nn.Module) -> dict[str, object]:

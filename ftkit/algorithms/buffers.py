@@ -64,7 +64,9 @@ class _Knowledge:
     """The number of steps since the model was wrapped."""
     changing: Mapping[str, _Layout] = field(default_factory=dict)
     marks: Mapping[str, Mark] | None = None
-    """This member's buffers at the last review; the other fields are equal on all members."""
+    """This member's buffers at the last review; the fields above are equal on all members."""
+    has_peer_surprise: bool = False
+    """Whether this member was healed by a peer whose buffers had changed since the last review."""
 
 
 class Buffers:
@@ -114,16 +116,20 @@ class Buffers:
     def before_forward(self, *, accumulates: bool) -> None:
         """Broadcast the buffers if that is due; a pass that `accumulates` makes the next one skip it."""
         is_due, self.is_due = self.is_due, not accumulates
+        self.back_up(broadcasts=is_due)
+
+    def back_up(self, *, broadcasts: bool = False) -> None:
+        """Copy what a failed step must restore, after a broadcast if `broadcasts` is set."""
         self._extra_states.save(self._engine.passes.step)
         if not self._known.is_active:
             return
         self._enter_step()
         if self._known.marks is None:
             self._known = self._before = replace(self._known, marks=_marks(self._table.slots()))
-        if is_due and self._communicates():
+        if broadcasts and self._communicates():
             if not all(layout.is_statistic for layout in self._known.changing.values()):
                 self._broadcast()
-            elif self._known.age < FIRST_STEPS and self._has_surprise() and self._guess():
+            elif self._has_surprise() and self._guess():
                 self._review(forgets=False)
         if self._backup is None:
             self._backup = self._make_backup()
@@ -137,6 +143,8 @@ class Buffers:
     def wants_review(self) -> bool:
         """Return True if a buffer that counts as constant has changed, or any buffer has a new shape."""
         slots, changing, marks = self._table.slots(), self._known.changing, self._known.marks
+        if self._known.has_peer_surprise:
+            return True
         if marks is None:  # no forward pass was seen since the model was wrapped or healed
             self._known = replace(self._known, marks=_marks(slots))
         elif not all(n in changing or (n in marks and marks[n].matches(s.tensor)) for n, s in slots.items()):
@@ -188,14 +196,23 @@ class Buffers:
         if not self.broadcasts:
             return None
         changing = {name: tuple(layout) for name, layout in self._known.changing.items()}
-        return {"is_active": self._known.is_active, "age": self._known.age, "changing": changing}
+        return {
+            "is_active": self._known.is_active,
+            "age": self._known.age,
+            "changing": changing,
+            "has_surprise": self._has_surprise(),
+            "failed_guesses": self._failed_guesses,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Adopt what a peer knows, after this replica has received the peer's buffers."""
         known = replace(self._known, marks=None)
         if state is not None and self.broadcasts:
             changing = {name: _Layout(*layout) for name, layout in state["changing"].items()}
-            known = _Knowledge(state["is_active"], state["age"], changing)
+            known = _Knowledge(
+                state["is_active"], state["age"], changing, has_peer_surprise=state["has_surprise"]
+            )
+            self._failed_guesses = state["failed_guesses"]
         self._known = self._before = known
 
     # -- internals -----------------------------------------------------------------------------------
@@ -218,23 +235,30 @@ class Buffers:
 
     def _has_surprise(self) -> bool:
         """Return True if a buffer that a forward pass may read has new values since the last review."""
-        marks = self._known.marks or {}
-        return any(
+        known = self._known
+        marks, is_early = known.marks or {}, known.age < FIRST_STEPS
+
+        def is_new(mark: Mark, tensor: torch.Tensor) -> bool:
+            if is_early:
+                return _has_changed(mark, Mark.of(tensor))
+            return not mark.matches(tensor) and mark.checksum != Mark.of(tensor).checksum
+
+        return known.has_peer_surprise or any(
             name in marks
+            and name not in known.changing
             and not slot.is_statistic
             and marks[name].shape == slot.tensor.shape
-            and _has_changed(marks[name], Mark.of(slot.tensor))
+            and is_new(marks[name], slot.tensor)
             for name, slot in self._table.slots().items()
         )
 
     def _make_backup(self) -> Backup:
         slots, known = self._table.slots(), self._known
         kept = {name: slots[name] for name in known.changing if name in slots}
-        if known.age >= FIRST_STEPS:
-            return Backup(kept)
         room, unknown = _BACKUP_BYTES, set()
         for name, slot in slots.items():
-            if name not in kept and slot.tensor.nbytes <= room:
+            may_change = known.age < FIRST_STEPS or (slot.is_small and not slot.is_statistic)
+            if may_change and name not in kept and slot.tensor.nbytes <= room:
                 kept[name], room = slot, room - slot.tensor.nbytes
                 unknown.add(slot.module)
         return Backup(kept, unknown=unknown)

@@ -219,7 +219,7 @@ class Replica:
             if not self._by_wrapper or passes.by_hand or passes.more_follow:
                 return
             if not accumulates_all_gradients():  # the script may assign what `autograd.grad` returns
-                self._owes_in = passes.step
+                self._owes_in = self._expects_in = passes.step  # or compute its loss from that
             elif self._pass is None or self._pass.number != number:
                 self._begin(number)
 
@@ -233,6 +233,11 @@ class Replica:
                     self._before_forward(accumulates=accumulates)
             elif torch.is_grad_enabled() and self._redirected_in != passes.step:
                 self._writes.before_forward()  # a script may train in evaluation mode
+                if self._engine.step.started:
+                    self.buffers.back_up()
+            elif module.training and self._is_plain_pass_of_a_step():
+                self.buffers.back_up()
+                self.buffers.set_due(False)  # DDP does not broadcast after a pass without gradients either
 
         def follow(module: nn.Module, _: object, output: object) -> None:
             if not torch.is_grad_enabled() or self._in_schedule:
@@ -301,6 +306,13 @@ class Replica:
             self.refresh()
         self.buffers.before_forward(accumulates=accumulates or self._engine.passes.more_follow)
         self._writes.before_forward()
+
+    def _is_plain_pass_of_a_step(self) -> bool:
+        """Return True if the script calls the wrapper within a step, and not autograd or a framework."""
+        is_redirected = self._redirected_in == self._engine.passes.step
+        return (
+            self._by_wrapper and self._engine.step.started and not is_redirected and backward_id() == OUTSIDE
+        )
 
     def _after_forward(self) -> None:
         if self._writes.after_forward() and self._writes.is_thorough and self._model.is_outdated():
