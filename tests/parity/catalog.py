@@ -18,21 +18,28 @@ class Situation:
     module: str
     name: str
     kind: str
+    replicas: int = 2
     oracle_size: int = 2
-    """2 compares with DDP over gloo, and 1 with one process on the same samples."""
+    """The number of ranks of DDP over gloo; 1 compares with one process on the same samples."""
     tolerance: float = 1e-9
     step: int = 5
     """The step in which the victim is killed, counted from 0."""
     moment: str | None = None
     victim: int | None = None
     """Situations whose ranks hold different buffers kill replica 1, since DDP keeps the buffers of rank 0."""
+    rejoins: bool = True
+    """If False, the victim is not restarted, and the others finish the job with `min_replicas=1`."""
     refused: str | None = None
     """For a feature that cannot be supported: a pattern for the error that names it at setup."""
     warns: str | None = None
     """A pattern that one of ftkit's warnings must match."""
     warns_after_kill: str | None = None
+    never_warns: str | None = None
+    """A pattern that none of ftkit's warnings may match."""
     starts_late: bool = False
     """Without a fault, replica 1 starts late in a job with `min_replicas=1` and `expected_replicas=2`."""
+    extended: bool = False
+    """Whether only `make check-all` runs the situation."""
     arguments: dict = field(default_factory=dict)
 
     def kill(self) -> dict:

@@ -114,40 +114,45 @@ def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) ->
     kill = situation.kill() if killed else None
     late = situation.starts_late and not killed
     settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "parity", "LEASE_TTL": 30}
-    settings |= {"MIN_REPLICAS": 1 if late else 2, "EXPECTED_REPLICAS": 2, "DIGEST_EVERY": 2}
+    size = situation.replicas
+    minimum = size if situation.rejoins and not late else 1
+    settings |= {"MIN_REPLICAS": minimum, "EXPECTED_REPLICAS": size, "DIGEST_EVERY": 2}
 
     with Job(situation, folder) as job:
 
         def start(index: int, kill: dict | None) -> Process:
             own = settings | {"REPLICA_ID": f"trainer-{index}", "REPLICA_INDEX": index}
             env = {f"FTKIT_{name}": str(value) for name, value in own.items()}
-            return job.start(env, ftkit=True, size=2, index=index, kill=kill)
+            return job.start(env, ftkit=True, size=size, index=index, kill=kill)
 
         replicas = [start(0, kill)]
         if late:
             time.sleep(2)  # This delay is the fault. A correct job passes whatever its length.
-        replicas.append(start(1, kill))
+        replicas += [start(index, kill) for index in range(1, size)]
         if situation.refused:
             _require_refusal(job, situation.refused)
             return []
         if kill:
-            victim, survivor = replicas[kill["victim"]], replicas[1 - kill["victim"]]
-            job.wait(lambda: victim.child.poll() is not None, f"the kill {kill}", [survivor])
+            victim = replicas.pop(kill["victim"])
+            job.wait(lambda: victim.child.poll() is not None, f"the kill {kill}", replicas)
             was_killed = victim.child.poll() == -signal.SIGKILL
             job.wait(lambda: True, f"the kill {kill}", [] if was_killed else [victim])
             job.require(was_killed and victim.steps()[-1] == kill["step"], f"the kill {kill} did not happen")
-            replicas[kill["victim"]] = start(kill["victim"], None)
+            if situation.rejoins:
+                replicas.insert(kill["victim"], start(kill["victim"], None))
         job.wait(
             lambda: all(p.child.poll() is not None for p in replicas), f"the end (kill: {kill})", replicas
         )
         job.require(all(p.read(".json") for p in replicas), "a replica exited in the middle of its script")
-        if kill:
+        if kill and situation.rejoins:
             # A replica that is killed after a vote may take that step with it, so the job can be one behind.
             steps = replicas[kill["victim"]].steps()
             job.require(steps and steps[0] >= max(1, kill["step"] - 1), "the restarted replica did not heal")
         warned = "".join(p.read(".warnings") + p.read(".log") for p in job.processes)
         for pattern in (situation.warns, killed and situation.warns_after_kill):
             job.require(not pattern or re.search(pattern, warned), f"no warning matches {pattern!r}")
+        if situation.never_warns:
+            job.require(not re.search(situation.never_warns, warned), "a warning is a false alarm")
         return [json.loads(p.read(".json")) for p in replicas]
 
 

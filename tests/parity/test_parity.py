@@ -11,7 +11,8 @@ SITUATIONS = situations()
 def cases():
     for one in SITUATIONS:
         if not one.refused:
-            yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=pytest.mark.slow)
+            mark = pytest.mark.extended if one.extended else pytest.mark.slow
+            yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=mark)
         # A run with a kill begins as a run without a fault, so `make check` leaves most of those out.
         mark = pytest.mark.slow if one.refused or one.starts_late else pytest.mark.extended
         yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=mark)
