@@ -1,4 +1,4 @@
-"""Fixtures that all tests share: a real etcd, and a job name of one's own."""
+"""Fixtures shared by all tests, including a real etcd and a unique job name."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from ftkit.etcd.embedded import EtcdServer
 from tests import timing
 from tests.runtime import warm
 
-# What a shell has started in the background ignores SIGINT, and so would all that the tests start.
+# A shell's background jobs ignore SIGINT, and every process that the tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# What one of the processes that the tests start has compiled, the next ones need not.
+# Cache bytecode, so that each subprocess does not compile the same modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# A process has one such server, whichever test starts it.
+# A process has only one such server, which is shared by all tests.
 multiprocessing.set_forkserver_preload(
     ["tests.algorithms.hsdp_cases", "tests.transport.shard_process", "torch._dynamo"]
 )
@@ -44,7 +44,7 @@ def wait_until(condition: Callable[[], Any], timeout_s: float = 30.0, what: str 
 
 
 def install_apart(folder: Path, *packages: str) -> str:
-    """Install packages that do not belong into the environment, without what they require; return where."""
+    """Install packages outside the environment, without their dependencies, and return the folder."""
     words = ["-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", f"--target={folder}", *packages]
     ran = subprocess.run([sys.executable, *words], check=False, capture_output=True, text=True)
     if ran.returncode:
@@ -71,13 +71,13 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_sessionfinish() -> None:
-    gc.unfreeze()  # else triton reports pages of leaks when Python ends
+    gc.unfreeze()  # otherwise triton reports pages of leaks when Python exits
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     timing.is_marked = item.get_closest_marker("timing") is not None
     if item.get_closest_marker("gpu"):
-        import torch  # most tests do without
+        import torch  # most tests do not need torch
 
         if not torch.cuda.is_available():
             pytest.skip("needs a CUDA device; `make emulated` runs it without")
@@ -85,7 +85,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture(autouse=True)
 def _signals() -> Iterator[None]:
-    """Commands that tests call in this process take signals; which test comes next must not matter."""
+    """Restore the signal handlers after each test, because commands called in this process replace them."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD, signal.SIGUSR1, signal.SIGUSR2)
     before = {number: signal.getsignal(number) for number in numbers}
     yield
@@ -103,7 +103,7 @@ def fork_server() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def etcd_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
-    """One etcd for the whole run; do not stop, freeze or wipe it: start another for that."""
+    """An etcd shared by the whole run. To stop, freeze or wipe etcd, use `own_etcd` instead."""
     with EtcdServer(data_dir=tmp_path_factory.mktemp("etcd") / "data") as server:
         yield server
 
@@ -121,6 +121,6 @@ def job() -> str:
 
 @pytest.fixture
 def own_etcd(tmp_path: Path) -> Iterator[EtcdServer]:
-    """An etcd of one's own, to be treated badly."""
+    """A private etcd that the test may stop, freeze or wipe."""
     with EtcdServer(data_dir=tmp_path / "etcd") as server:
         yield server

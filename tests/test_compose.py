@@ -1,6 +1,6 @@
-"""docker-compose.yml: read, checked, and run here without containers.
+"""Validate docker-compose.yml, and run its services without containers.
 
-The services' own commands and variables are started as local processes; only addresses and folders differ.
+The services' commands and variables are run as local processes; only addresses and folders differ.
 """
 
 import ast
@@ -47,11 +47,11 @@ SERVICE_KEYS = {
     ),
     *("ports", "restart", "shm_size", "stop_grace_period", "volumes"),
 }
-"""The keys of the compose specification that we use; another one is probably a slip of the pen."""
+"""The keys of the compose specification that we use. Any other key is probably a typo."""
 
 
 SHORT = {"STEPS": "160", "STEP_TIME": "0.1"}
-"""What a person would export before `docker compose up` for a short run."""
+"""The variables that a user would export before `docker compose up` for a short run."""
 
 
 def filled_in(text: str) -> str:
@@ -69,13 +69,13 @@ def command(name: str) -> list[str]:
     return [filled_in(word) for word in (shlex.split(words) if isinstance(words, str) else words)]
 
 
-def test_there_are_three_of_each():
+def test_there_are_three_etcd_servers_and_three_trainers():
     assert ETCDS == ["etcd-1", "etcd-2", "etcd-3"]
     assert TRAINERS == ["trainer-0", "trainer-1", "trainer-2"]
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_a_service_is_what_compose_understands(name):
+def test_a_service_uses_only_valid_compose_keys(name):
     service = SERVICES[name]
     assert set(service) <= SERVICE_KEYS
     assert "image" in service or "build" in service
@@ -98,8 +98,8 @@ def test_each_etcd_keeps_its_data_in_a_volume_of_its_own(name):
     assert flags["--initial-cluster"] == ",".join(f"{n}=http://{n}:2380" for n in ETCDS)
 
 
-def test_etcd_is_of_a_release_without_known_loss_of_data():
-    """3.5.0 to 3.5.2 were withdrawn by their makers."""
+def test_the_etcd_version_has_no_known_data_loss_bug():
+    """The etcd project withdrew versions 3.5.0 to 3.5.2."""
     images = {SERVICES[name]["image"] for name in ETCDS}
     assert len(images) == 1
     assert re.fullmatch(r"quay\.io/coreos/etcd:v3\.6\.\d+", images.pop())
@@ -118,7 +118,7 @@ def test_the_variables_are_settings_and_fit_together(name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", TRAINERS)
-def test_a_trainer_has_its_name_and_time_to_leave(name):
+def test_a_trainer_has_a_replica_id_and_a_stop_grace_period(name):
     service = SERVICES[name]
     assert environment(name)["FTKIT_REPLICA_ID"] == name
     assert service["restart"] == "on-failure"
@@ -127,8 +127,8 @@ def test_a_trainer_has_its_name_and_time_to_leave(name):
     assert set(service["depends_on"]) == set(ETCDS)
 
 
-def test_scaled_trainers_are_as_the_others_and_take_the_names_of_their_containers():
-    """A fixed name would make the second of them an intruder under the first one's name."""
+def test_scaled_trainers_match_the_others_and_use_their_container_names():
+    """With a fixed name, the second container would be rejected as a duplicate of the first."""
     own, other = SERVICES["trainer"], SERVICES["trainer-0"]
     assert own["deploy"] == {"replicas": 0}, "none without --scale"
     assert "FTKIT_REPLICA_ID" not in own["environment"]
@@ -146,8 +146,8 @@ def test_only_up_to_date_commands_are_offered():
     assert "profiles" not in SERVICES["trainer-0"]
 
 
-def test_the_dashboard_is_shown_to_this_machine_alone():
-    """It asks for no password."""
+def test_the_dashboard_is_published_on_localhost_only():
+    """The dashboard has no authentication."""
     service = SERVICES["dashboard"]
     assert (service["entrypoint"], service["command"][0]) == (["ftkit"], "dashboard")
     parser, _ = cli.build_parser("dashboard")
@@ -156,7 +156,7 @@ def test_the_dashboard_is_shown_to_this_machine_alone():
     assert not any(s.get("ports") for name, s in SERVICES.items() if name != "dashboard")
 
 
-def test_the_image_is_built_from_files_that_exist_and_are_sent():
+def test_the_image_is_built_from_files_in_the_build_context():
     dockerfile = (ROOT / "Dockerfile").read_text(encoding="utf-8")
     ignore = (ROOT / ".dockerignore").read_text(encoding="utf-8").split()
     copies = re.findall(r"^COPY (.+)$", dockerfile, flags=re.M)
@@ -167,8 +167,8 @@ def test_the_image_is_built_from_files_that_exist_and_are_sent():
             assert f"!{name}" in ignore, name
 
 
-def test_the_image_installs_first_what_the_package_needs():
-    """Or a change of the source would download torch again."""
+def test_the_image_installs_the_dependencies_first():
+    """Otherwise every source change would download torch again."""
     dockerfile = (ROOT / "Dockerfile").read_text(encoding="utf-8")
     listed = set(re.search(r"^ +(torch .+)$", dockerfile, flags=re.M).group(1).split())
     project = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
@@ -188,12 +188,12 @@ def children(pid: int) -> list[int]:
 
 
 class Here:
-    """The services' processes on this machine: who has which address, and all of them ended at the end."""
+    """The services as local processes, with their addresses. All of them are stopped after the test."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        # Not from the range that outgoing connections use: the etcds of other tests make many.
+        # Avoid the ephemeral port range, in which the etcd servers of other tests open many connections.
         self.addresses: dict[str, str] = {}
         for there in (f"{name}:{port}" for name in ETCDS for port in (2379, 2380)):
             taken = {int(here.rpartition(":")[2]) for here in self.addresses.values()}
@@ -213,7 +213,7 @@ class Here:
         return {**kept, **{key: self.place(name, value) for key, value in environment(name).items()}}
 
     def start(self, name: str, service: str = "") -> None:
-        """Start a service; of a scaled one `name` is the container's, and so the replica's."""
+        """Start a service. For a scaled service, `name` is the container name and thus the replica id."""
         service = service or name
         words = [self.place(service, word) for word in command(service)]
         programs = {"/usr/local/bin/etcd": str(find_etcd()), "python": sys.executable}
@@ -248,10 +248,10 @@ class Here:
             time.sleep(0.1)
 
     def kill(self, name: str) -> None:
-        """Do what `docker compose kill` does: all of a container's processes die at once, the keeper too."""
+        """Kill all of a container's processes at once, including the keeper, like `docker compose kill`."""
         process = self.processes[name]
         with contextlib.suppress(ProcessLookupError):
-            os.kill(process.pid, signal.SIGSTOP)  # it must not see its keeper die, nor the keeper it
+            os.kill(process.pid, signal.SIGSTOP)  # neither trainer nor keeper may see the other die
         for pid in [*children(process.pid), process.pid]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -267,7 +267,7 @@ class Here:
         return json.loads(answer.stdout)
 
     def wait_members(self, *names: str, timeout_s: float = 60.0) -> None:
-        """Wait until the job trains with exactly these."""
+        """Wait until the job trains with exactly these replicas."""
         deadline = time.monotonic() + timeout_s
         while True:
             status = self.status()
@@ -279,7 +279,7 @@ class Here:
             time.sleep(0.5)
 
     def wait_healed(self, number: int, timeout_s: float = 60.0) -> None:
-        """Wait until so many have received the state; before, one loss may take it along."""
+        """Wait until `number` replicas have received the state, so that one failure cannot lose it."""
         deadline = time.monotonic() + timeout_s
         while (
             sum("healed to version" in self.log(name).read_text(errors="replace") for name in TRAINERS)
@@ -320,7 +320,7 @@ def test_the_three_etcds_form_a_cluster_and_their_health_check_sees_it(here):
 @pytest.mark.usefixtures("fork_server")
 @pytest.mark.extended
 def test_the_services_train_through_the_loss_of_a_trainer_and_of_an_etcd(here):
-    """What the head of docker-compose.yml promises, with the very processes that it starts."""
+    """Check the claims in the header of docker-compose.yml, using the commands that the file defines."""
     for name in ETCDS:
         here.start(name)
     here.wait_healthy()

@@ -1,4 +1,4 @@
-"""Settings: one name everywhere, arguments over variables over defaults, and every clash found early."""
+"""Tests of the settings: consistent names, arguments over variables over defaults, and early validation."""
 
 import argparse
 import dataclasses
@@ -61,7 +61,7 @@ def test_zero_is_a_value_and_not_unset():
     assert (settings.group_rank, settings.gather_window, settings.suspect_grace) == (0, 0.0, 0.0)
 
 
-def test_ftkits_variable_beats_etcdctls():
+def test_an_ftkit_variable_overrides_the_etcdctl_variable():
     environ = {"ETCDCTL_ENDPOINTS": "http://a:1", "FTKIT_ETCD": "http://b:2"}
     assert resolve(environ, bind="127.0.0.1").etcd == ("http://b:2",)
     del environ["FTKIT_ETCD"]
@@ -114,7 +114,7 @@ def test_an_embedded_etcd_is_on_this_machine():
 
 
 def test_a_certificate_makes_endpoints_without_scheme_secure(tmp_path):
-    """As etcdctl does; and the default endpoint has no scheme either."""
+    """etcdctl behaves the same way, and the default endpoint also has no scheme."""
     ca = tmp_path / "ca.pem"
     ca.write_text("")
     settings = resolve({"ETCDCTL_CACERT": str(ca)})
@@ -156,8 +156,8 @@ def test_secrets_show_neither_in_repr_nor_in_errors():
 
 
 @pytest.mark.parametrize("bad", ["s\u00e9cret", "secret ", " secret", ""])
-def test_a_token_that_could_not_stand_in_a_header_is_refused_and_not_shown(bad):
-    """The transport sends it with every request; better to hear of it now."""
+def test_a_token_that_is_invalid_in_a_header_is_refused_and_not_shown(bad):
+    """The transport sends the token with every request, so it is better to fail at startup."""
     text = refusal(token=bad)
     assert text.startswith("token:")
     assert "cret" not in text
@@ -169,7 +169,7 @@ def test_names_that_would_break_a_key_are_refused(name, bad):
     assert refusal(**{name: bad}).startswith(f"{name}=")
 
 
-def test_names_may_be_long_and_foreign():
+def test_names_may_be_long_and_non_ascii():
     assert resolve(job="x" * 100, replica_id="trainer-ä.1").replica_id == "trainer-ä.1"
 
 
@@ -245,11 +245,11 @@ def test_settings_that_clash_are_both_named(settings, names):
     assert all(name in text for name in names), text
 
 
-def test_a_clash_says_which_variable_brought_it():
+def test_a_conflict_names_the_variable_that_caused_it():
     assert "from FTKIT_OUTAGE_GRACE" in refusal({"FTKIT_OUTAGE_GRACE": "100"})
 
 
-def test_all_problems_are_told_at_once():
+def test_all_problems_are_reported_at_once():
     text = refusal({"RANK": "x", "FTKIT_TIMEOUT": "soon"}, job="a/b", min_replica=2)
     assert all(part in text for part in ("RANK=x", "FTKIT_TIMEOUT=soon", "job=a/b", "min_replica:"))
     text = refusal({"FTKIT_OUTAGE_GRACE": "100"}, min_replicas=3, max_replicas=2)
@@ -257,13 +257,13 @@ def test_all_problems_are_told_at_once():
     assert "max_replicas" in text
 
 
-def test_an_unknown_setting_is_refused_with_the_one_that_was_meant():
+def test_an_unknown_setting_is_refused_with_a_suggestion():
     assert "did you mean min_replicas" in refusal(min_replica=1)
 
 
 @pytest.mark.parametrize("timeout", [0.5, 1, 5, 29, 60, 1000])
-def test_derived_times_follow_the_one_budget_without_clash(timeout):
-    """One number must be enough to make everything faster or more patient."""
+def test_derived_timeouts_follow_the_main_timeout_without_conflict(timeout):
+    """Changing a single timeout must be enough to shorten or lengthen all others."""
     settings = resolve(timeout=timeout)
     assert settings.collective_timeout == settings.join_timeout == timeout
     assert settings.heal_timeout == 10 * timeout
@@ -276,14 +276,14 @@ def test_a_single_short_time_shortens_what_is_derived_from_it(given):
     assert resolve(**given).rendezvous_timeout <= next(iter(given.values()))
 
 
-def test_torchrun_says_what_the_replica_group_is():
+def test_the_replica_group_is_read_from_torchrun_variables():
     environ = {"RANK": "3", "WORLD_SIZE": "4", "MASTER_ADDR": "node-0", "MASTER_PORT": "29500"}
     settings = resolve(environ)
     assert (settings.group_rank, settings.group_world_size) == (3, 4)
     assert (settings.master_addr, settings.master_port) == ("node-0", 29500)
 
 
-def test_torchrun_says_whether_it_serves_a_store_and_how_often_it_has_restarted(monkeypatch):
+def test_the_store_and_restart_count_are_read_from_torchrun_variables(monkeypatch):
     for name in ("TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RESTART_COUNT"):
         monkeypatch.delenv(name, raising=False)
     assert (config.agent_store(), config.restart_count()) == (False, 0)
@@ -293,7 +293,7 @@ def test_torchrun_says_whether_it_serves_a_store_and_how_often_it_has_restarted(
 
 
 def test_a_group_on_several_machines_needs_a_name():
-    """Its ranks would otherwise each take their own hostname."""
+    """Otherwise each of its ranks would use its own hostname as the replica id."""
     environ = {
         "RANK": "3",
         "WORLD_SIZE": "4",
@@ -305,12 +305,12 @@ def test_a_group_on_several_machines_needs_a_name():
     assert resolve({**environ, "FTKIT_REPLICA_ID": "a"}).replica_id == "a"
 
 
-def test_a_member_listens_on_loopback_only_if_all_of_etcd_is_there():
+def test_a_replica_listens_on_loopback_only_if_all_etcd_endpoints_are_local():
     assert resolve(etcd="localhost:1,127.0.0.5:2,[::1]:3").bind == "127.0.0.1"
 
 
 def test_no_route_and_no_name_still_gives_an_address(monkeypatch, caplog):
-    """Settling must not fail for a name that cannot be resolved yet; connecting will tell."""
+    """Resolving the settings must not fail on a host name that DNS does not know yet."""
     monkeypatch.setattr(config.values, "_local_address", lambda host, port: None)
     with caplog.at_level(logging.WARNING):
         assert resolve(etcd="http://nowhere.invalid:2379").bind == "127.0.0.1"
@@ -333,7 +333,7 @@ def test_the_core_gets_its_limits():
     assert (policy.outage_grace, policy.takeover_after) == (60.0, 90.0)
 
 
-def test_settings_travel_to_another_process_by_variables_and_by_json():
+def test_settings_are_passed_to_another_process_by_variables_and_by_json():
     settings = resolve(
         etcd="embedded", job="j", token="t", timeout=0.25, progress_timeout=9, init_sync=False, replica_id="r"
     )
@@ -349,8 +349,8 @@ def test_a_replaced_setting_is_checked_again():
         settings.replace(outage_grace=100)
 
 
-def test_a_misspelled_variable_is_told_and_others_are_left_alone(caplog):
-    """FTKIT_MIN_REPLICA would otherwise be ignored in silence."""
+def test_a_misspelled_variable_is_reported_and_others_are_ignored(caplog):
+    """FTKIT_MIN_REPLICA would otherwise be silently ignored."""
     others = {"FTKIT_LAUNCH_NEWS": "x", "FTKIT_REPLICA_INDEX": "1", "FTKIT_DEBUG": "1", "FTKIT_JOB": "j"}
     resolve({"FTKIT_MIN_REPLICA": "2", **others})
     assert [record.getMessage() for record in caplog.records] == [
@@ -404,11 +404,11 @@ def test_reading_a_certificate_accepts_a_path_object(tmp_path: Path):
 
 
 def test_an_editor_knows_every_setting_and_its_type():
-    """`Manager(timeuot=5)` is underlined, and a new setting is offered, only if it is written there, too."""
+    """An editor flags `Manager(timeuot=5)` and completes new settings only if they are declared."""
     told, settled = get_type_hints(SettingArguments), get_type_hints(Settings)
-    own = ("min_replicas", "transport")  # arguments of `Manager` that say more
+    own = ("min_replicas", "transport")  # `Manager` declares these arguments itself
     assert [*told] == [field.name for field in FIELDS if field.name not in own]
-    wider = {"etcd", "progress_timeout"}  # may be written in more ways than they are kept
+    wider = {"etcd", "progress_timeout"}  # these accept more types than they are stored as
     assert {name: told[name] for name in told if name not in wider} == {
         name: settled[name] | None for name in told if name not in wider
     }

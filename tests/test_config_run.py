@@ -1,4 +1,4 @@
-"""Which run a process belongs to: equal for all its members, also for one that is started again."""
+"""Tests of the run id, which is equal for all replicas of a run, including restarted ones."""
 
 import uuid
 
@@ -42,10 +42,10 @@ TORCHRUN = {"TORCHELASTIC_RUN_ID": "llm", "GROUP_WORLD_SIZE": "1"}
         "nonsense",
     ],
 )
-def test_launchers_say_which_run_it_is(environ: dict[str, str], run: Run) -> None:
+def test_the_run_is_read_from_launcher_variables(environ: dict[str, str], run: Run) -> None:
     assert run_of(environ, None) == run
 
 
-def test_a_name_that_was_given_beats_all_launchers() -> None:
-    """In Kubernetes it is the uid of the Job, while each pod may run a launch of its own."""
+def test_an_explicit_run_name_overrides_all_launchers() -> None:
+    """In Kubernetes the run id is the Job's uid, because each pod may run its own launcher."""
     assert run_of({**SLURM, **LAUNCH, **TORCHRUN}, "uid") == Run(id="uid")

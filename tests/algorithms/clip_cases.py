@@ -1,4 +1,4 @@
-"""What the ranks of replica groups do in the tests of `ftkit.clip_grad_norm_`."""
+"""The functions that ranks run in the tests of `ftkit.clip_grad_norm_`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def clip(
     shares: int,
     norm_type: float,
 ) -> tuple[float, float]:
-    """Clip; return how far norm and gradients are from those of one process with all samples."""
+    """Clip, and return the error of the norm and gradients against one process with all samples."""
     model = Net()
     alone = copy.deepcopy(model)
     own = shard(model, place)
@@ -39,7 +39,7 @@ def clip(
 
 
 def clip_stages(place: Place, settings: dict[str, Any]) -> float:
-    """Each rank has a layer of its own; return the norm."""
+    """Clip a model with one layer per rank, and return the norm."""
     mesh = init_device_mesh("cpu", (place.ranks,), mesh_dim_names=("pp",))
     layer = nn.Linear(1, 1, bias=False)
     with manager(settings) as m:
@@ -52,7 +52,7 @@ def clip_stages(place: Place, settings: dict[str, Any]) -> float:
 
 
 def norms_that_part(place: Place, settings: dict[str, Any]) -> float:
-    """Let the groups come to sums that differ in the last bit; return what they clip by."""
+    """Make the groups' sums differ in the last bit, and return the norm that is used for clipping."""
     model = nn.Linear(2, 2)
     with manager(settings) as m, pytest.MonkeyPatch.context() as patch:
         ftkit.replicate(m, model)
@@ -67,12 +67,12 @@ def norms_that_part(place: Place, settings: dict[str, Any]) -> float:
 
 
 def each_group_has_its_own_norm(patch: pytest.MonkeyPatch) -> None:
-    """Keep the number of this group."""
+    """Plant a bug that makes each group keep its own norm."""
     patch.setattr("ftkit.algorithms.clip._agree", lambda _, own: own)
 
 
 def clip_in_the_middle(place: Place, settings: dict[str, Any]) -> list[float]:
-    """Clip what was only accumulated, and train something else afterwards; return the norm, and that."""
+    """Clip accumulated gradients, then train other parameters; return the norm and that result."""
     model, other = nn.Linear(1, 1, bias=False), nn.Parameter(torch.zeros(()))
     with manager(settings) as m:
         replica = ftkit.replicate(m, model)

@@ -18,7 +18,7 @@ Replicas = Callable[..., list[Any]]
 
 @pytest.fixture
 def replicas(etcd_url: str, job: str, fork_server: None) -> Replicas:
-    """Run a function on each of some replicas, given its manager and its number; return all results."""
+    """Return a runner that calls `fn(manager, index)` on each replica and returns all results."""
 
     def run_all(num: int, fn: Callable[[ftkit.Manager, int], Any], **settings: Any) -> list[Any]:
         found: list[Any] = [None] * num
@@ -38,7 +38,7 @@ def replicas(etcd_url: str, job: str, fork_server: None) -> Replicas:
         until = time.monotonic() + DEADLINE_S
         while any(t.is_alive() for t in threads) and not failures and time.monotonic() < until:
             time.sleep(0.005)
-        for thread in threads:  # those that another one's failure has left alone may wait for it
+        for thread in threads:  # after one replica has failed, the others may still be waiting for it
             thread.join(1.0 if failures else 0.0)
         if failures:
             raise failures[0]

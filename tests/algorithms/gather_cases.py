@@ -1,4 +1,4 @@
-"""What the ranks of replica groups do in the tests of `ftkit.all_gather`."""
+"""The functions that ranks run in the tests of `ftkit.all_gather`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def spread(rows: torch.Tensor) -> torch.Tensor:
 
 
 def sharded(place: Place, settings: dict[str, Any]) -> float:
-    """All ranks of all groups have samples of their own; return the distance from one process with all."""
+    """Give every rank its own samples, and return the error against one process with all samples."""
     model = Net()
     alone = copy.deepcopy(model)
     shard_by_fsdp(model, place)
@@ -42,9 +42,9 @@ def sharded(place: Place, settings: dict[str, Any]) -> float:
 
 
 def lose_a_group(place: Place, settings: dict[str, Any], folder: Path) -> list[bool]:
-    """Group 1 dies in the middle of the first pass that all make together.
+    """Kill group 1 in the middle of the first backward pass that all groups run together.
 
-    The others wait for its gradients then. Return what has come of the steps.
+    The other groups are waiting for its gradients at that point. Return the outcomes of the steps.
     """
     model, committed, together = nn.Linear(5, 3), [], False
     mesh = init_device_mesh("cpu", (place.ranks,))

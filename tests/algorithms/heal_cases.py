@@ -1,4 +1,4 @@
-"""How a sharded replica group joins another one, with each way to save its state."""
+"""Cases in which a sharded replica group joins another group, for each way of saving its state."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def live_state(model: nn.Module, steps: ftkit.Optimizer) -> tuple[Callable[[], A
 def state_by_torch(
     model: nn.Module, steps: ftkit.Optimizer, **options: bool
 ) -> tuple[Callable[[], Any], Callable[[Any], None]]:
-    """Return callbacks by torch's own functions for sharded states, which all ranks of a group must call."""
+    """Return callbacks that use torch's sharded state functions, which all ranks of a group must call."""
     how = StateDictOptions(**options)
 
     def load(state: Any) -> None:
@@ -51,7 +51,7 @@ def state_by_torch(
 
 
 def whole_state(model: nn.Module, steps: ftkit.Optimizer) -> tuple[Callable[[], Any], Callable[[Any], None]]:
-    """Return callbacks that put the shards together first."""
+    """Return callbacks that first gather the shards into full tensors."""
     return state_by_torch(model, steps, full_state_dict=True)
 
 
@@ -69,7 +69,7 @@ def load_together(
 
 
 def one_rank_receives_nothing(patch: pytest.MonkeyPatch) -> None:
-    """The first heal fails on one rank of the group: a source is lost when the other rank is through."""
+    """Make the first state transfer fail on one rank, after the other rank has finished."""
     fetch, failed = HTTPTransport.fetch, dist.get_rank() == 0
 
     def fails_once(self: HTTPTransport, *arguments: Any, **more: Any) -> Any:
@@ -91,9 +91,9 @@ def join(
     kind: type[torch.optim.Optimizer],
     shard: Callable[[Net, Place], int] = shard_by_fsdp,
 ) -> tuple[str, int]:
-    """Group 1 comes later, without initial weights, and evaluates before it heals.
+    """Start group 1 late, without initial weights, and let it evaluate before it receives the state.
 
-    Return the digest of this rank's state after some steps together, and the step.
+    Return the hash of this rank's state after some joint steps, and the step number.
     """
     with torch.device("meta" if place.group else "cpu"):
         model = Net()

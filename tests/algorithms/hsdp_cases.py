@@ -1,4 +1,4 @@
-"""What the ranks of replica groups do in the tests of `ftkit.replicate`."""
+"""The functions that ranks run in the tests of `ftkit.replicate`."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
 
 WIDTH = 13
-"""Divides by no number of ranks."""
+"""A width that is not divisible by any number of ranks in these tests."""
 
 BUCKET = 200
-"""Bytes: several buckets."""
+"""A bucket size in bytes that is small enough to give several buckets."""
 
 
 class Net(nn.Module):
@@ -45,7 +45,7 @@ class Net(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.rounds = 1
-        """How often the blocks are gone through."""
+        """The number of times that the forward pass runs through the blocks."""
         self.first = nn.Linear(5, WIDTH)
         self.blocks = nn.ModuleList(
             nn.Sequential(nn.Linear(WIDTH, 8), nn.Tanh(), nn.Linear(8, WIDTH)) for _ in range(2)
@@ -75,7 +75,7 @@ def whole(tensor: torch.Tensor | None) -> torch.Tensor:
 
 
 def distance(model: nn.Module, alone: nn.Module) -> float:
-    """Return how far the averages are from one process's gradients, in terms of the largest of these."""
+    """Return the error of the averages against one process's gradients, relative to the largest."""
     apart, largest = 0.0, 0.0
     for ours, theirs in zip(model.parameters(), alone.parameters(), strict=True):
         right = torch.zeros_like(theirs) if theirs.grad is None else theirs.grad
@@ -92,7 +92,7 @@ def shard_by_fsdp(model: Net, place: Place) -> int:
 
 
 def shard_by_tensors_and_fsdp(model: Net, place: Place) -> int:
-    """FSDP over tensor parallelism on one dimension."""
+    """Apply FSDP on top of tensor parallelism."""
     mesh = init_device_mesh("cpu", (place.ranks // 2, 2), mesh_dim_names=("dp", "tp"))
     for block in model.blocks:
         parallelize_module(block, mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
@@ -102,7 +102,7 @@ def shard_by_tensors_and_fsdp(model: Net, place: Place) -> int:
 
 
 def shard_on_two_meshes(model: Net, place: Place) -> int:
-    """One block by FSDP, one by tensor parallelism, and the rest not at all."""
+    """Shard one block with FSDP and one with tensor parallelism, and leave the rest unsharded."""
     mesh = init_device_mesh("cpu", (place.ranks,), mesh_dim_names=("tp",))
     parallelize_module(model.blocks[0], mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
     torch_fully_shard(model.blocks[1], mesh=init_device_mesh("cpu", (place.ranks,)))
@@ -116,9 +116,9 @@ def gradients(
     shares: int,
     rounds: Sequence[int],
 ) -> list[float]:
-    """Average over all ranks, in one step for each number of rounds through the blocks.
+    """Average over all ranks, with one step for each number of passes through the blocks.
 
-    Return the distance of each step from one process with all samples.
+    Return each step's error against one process with all samples.
     """
     model = Net()
     alone = copy.deepcopy(model)
@@ -156,7 +156,7 @@ def by_no_gradient_sync(replica: Replica, model: Any, last: bool) -> AbstractCon
 
 
 def micro_batches(place: Place, settings: dict[str, Any], way: Callable[..., Any]) -> Any:
-    """Accumulate three micro-batches; return the distance, and how many buckets left before the last one."""
+    """Accumulate three micro-batches; return the error and the buckets sent before the last one."""
     model = Net()
     alone = copy.deepcopy(model)
     shard_by_fsdp(model, place)
@@ -175,7 +175,7 @@ def micro_batches(place: Place, settings: dict[str, Any], way: Callable[..., Any
 
 
 def count_buckets(m: ftkit.Manager) -> list[int]:
-    """Return a list that grows by the size of each bucket that leaves."""
+    """Return a list to which the size of each sent bucket is appended."""
     sent: list[int] = []
     reduce = engine_of(m).reduce_bucket
 
@@ -190,7 +190,7 @@ def count_buckets(m: ftkit.Manager) -> list[int]:
 def pipeline(
     place: Place, settings: dict[str, Any], kind: type[PipelineScheduleSingle], sharded: bool
 ) -> Any:
-    """Run a schedule over two stages; return the distance of this rank's stage."""
+    """Run a pipeline schedule over two stages, and return the error of this rank's stage."""
     alone = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 7), nn.Linear(7, 3))
     parts = [alone[:2], alone[2:]]
     module = copy.deepcopy(parts[place.rank])
@@ -223,21 +223,24 @@ def pipeline(
 
 
 def wait_for_the_other_group(place: Place, settings: dict[str, Any], told: Path, patience_s: float) -> bool:
-    """Group 1 begins its backward pass when that of group 0 has computed all gradients, or after a while.
+    """Start group 1's backward pass once group 0 has computed all gradients, or after a timeout.
 
-    Return whether it has: group 0 must not wait before (H1).
+    Return whether group 0 had finished, because it must not block before that (H1).
     """
     model = Net()
-    del model.unused  # else the last bucket is never complete before the end
+    del model.unused  # otherwise the last bucket is only complete at the end
     shard_by_fsdp(model, place)
     with manager(settings) as m:
         replica = ftkit.replicate(m, model, bucket_bytes=BUCKET)
         ready = False
-        for step in range(2):  # only from the second on buckets leave early
+        for step in range(2):  # buckets are sent early only from the second step on
             m.start_step()
             model.zero_grad()
             result = loss(
-                model, Told.apply(batch(0).requires_grad_(), told if step and not place.group else None)
+                model,
+                SignalsBackwardEnd.apply(
+                    batch(0).requires_grad_(), told if step and not place.group else None
+                ),
             )
             deadline = time.monotonic() + patience_s
             while step and place.group and not ready and time.monotonic() < deadline:
@@ -249,8 +252,8 @@ def wait_for_the_other_group(place: Place, settings: dict[str, Any], told: Path,
     return ready or not place.group
 
 
-class Told(torch.autograd.Function):
-    """Writes a file when the gradient of a model's input is there, after all others."""
+class SignalsBackwardEnd(torch.autograd.Function):
+    """An autograd function that writes a file when the input's gradient, the last one, is computed."""
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, file: Path | None) -> torch.Tensor:
@@ -267,11 +270,10 @@ class Told(torch.autograd.Function):
 def lose_a_group(
     place: Place, settings: dict[str, Any], folder: Path, weighted: bool
 ) -> tuple[bool, list[bool]]:
-    """Group 1 dies in the second backward pass that all make together, when all are in there.
+    """Kill group 1 in the second joint backward pass, once all groups have entered it.
 
-    A step with weights cannot be saved: their sum is that of all groups.
-
-    Return whether `.grad` holds what this group alone has computed, and what has come of the steps.
+    A weighted step cannot be salvaged, because the total weight includes all groups.
+    Return whether `.grad` holds this group's local gradients, and the outcomes of the steps.
     """
     model = Net()
     shard_by_fsdp(model, place)
@@ -316,10 +318,10 @@ def lose_a_group(
 def catch_in_backward(
     place: Place, settings: dict[str, Any], go_on: bool, report: bool
 ) -> tuple[int, list[bool], list[float]]:
-    """Group 0 runs out of memory in the middle of its second backward pass, and catches that.
+    """Make group 0 catch an out-of-memory error in the middle of its second backward pass.
 
-    It goes on with the next batch (`go_on`), or votes. Return how many buckets had left, what
-    has come of the steps, and the weights.
+    The group continues with the next batch (`go_on`) or votes. Return the number of buckets that had been
+    sent, the outcomes of the steps, and the weights.
     """
     model = Net()
     committed: list[bool] = []
@@ -341,7 +343,7 @@ def catch_in_backward(
                 if report:
                     m.report_error(caught.value)
                 if go_on:
-                    committed.append(False)  # the loader gives the step up
+                    committed.append(False)  # the loader abandons the step
                     continue
             else:
                 result.backward()
@@ -364,11 +366,11 @@ def planted(
 
 
 def no_bug(patch: pytest.MonkeyPatch) -> None:
-    """Leave everything as it is."""
+    """Plant no bug."""
 
 
 def last_bucket_leaves_early(patch: pytest.MonkeyPatch) -> None:
-    """And the rank waits for the other groups in the middle of its backward pass."""
+    """Plant a bug that makes a rank wait for the other groups in the middle of its backward pass."""
 
     def is_next_complete(self: Replica, running: Any) -> bool:
         at = len(running.sent)
@@ -378,7 +380,7 @@ def last_bucket_leaves_early(patch: pytest.MonkeyPatch) -> None:
 
 
 def averages_are_always_handed_out(patch: pytest.MonkeyPatch) -> None:
-    """Also when half of them never came."""
+    """Plant a bug that releases the averages even if half of them never arrived."""
     hand_out = Replica._finish
 
     def finish(self: Replica) -> None:
@@ -390,7 +392,7 @@ def averages_are_always_handed_out(patch: pytest.MonkeyPatch) -> None:
 
 
 def summed_in(place: Place, settings: dict[str, Any], reduce_dtype: torch.dtype | None) -> float:
-    """Average a gradient of 1 + 2**-10, which bfloat16 does not know."""
+    """Average a gradient of 1 + 2**-10, which bfloat16 cannot represent."""
     model = nn.Linear(4, 4, bias=False)
     torch_fully_shard(model)
     with manager(settings) as m:
@@ -401,7 +403,7 @@ def summed_in(place: Place, settings: dict[str, Any], reduce_dtype: torch.dtype 
 
 
 def forgotten_parameter(place: Place, settings: dict[str, Any]) -> list[float]:
-    """Train and evaluate a pipeline whose stages do not use all they have; return the gradient of that."""
+    """Train and evaluate a pipeline with an unused parameter, and return that parameter's gradient."""
     mesh = init_device_mesh("cpu", (place.ranks, 1), mesh_dim_names=("pp", "dp"))
     module = Net()
     torch_fully_shard(module, mesh=mesh["dp"])
@@ -422,7 +424,7 @@ def forgotten_parameter(place: Place, settings: dict[str, Any]) -> list[float]:
 def refusal(
     place: Place, settings: dict[str, Any], use: Callable[..., object], make: Callable[[], object]
 ) -> str:
-    """Return how a model or an optimizer is refused."""
+    """Return the error with which a model or an optimizer is refused."""
     with manager(settings) as m, pytest.raises(ConfigError) as refused:
         use(m, make())
     return str(refused.value)
@@ -430,7 +432,7 @@ def refusal(
 
 def by_fsdp1() -> nn.Module:
     wrapped = FullyShardedDataParallel.__new__(FullyShardedDataParallel)
-    nn.Module.__init__(wrapped)  # its own constructor wants a GPU
+    nn.Module.__init__(wrapped)  # the real constructor requires a GPU
     return nn.Sequential(nn.Linear(4, 4), wrapped)
 
 
@@ -449,7 +451,7 @@ def moments_over_all_groups() -> torch.optim.Optimizer:
 
 
 def shard_in_one_call(place: Place, settings: dict[str, Any]) -> Any:
-    """Return what `ftkit.fully_shard` gathers together, and who writes checkpoints after the first step."""
+    """Return how `ftkit.fully_shard` groups parameters, and which rank writes checkpoints."""
     model = Net()
     with manager(settings) as m:
         ftkit.fully_shard(m, model)
@@ -471,11 +473,11 @@ def read(place: Place, settings: dict[str, Any], split: bool) -> list[int]:
 
 
 def train_locally(place: Place, settings: dict[str, Any], folder: Path) -> tuple[list[float], list[int]]:
-    """Train, save in the middle of a round, and end; or go on from there to the end of the data.
+    """Train, save in the middle of a round and stop; or resume from there to the end of the data.
 
-    Return this rank's part of the global parameters, as saved or loaded, and the samples that it has seen.
+    Return this rank's shard of the global parameters, as saved or loaded, and the samples that it has seen.
     """
-    model = nn.Linear(2, 4, bias=False)  # each rank's part could pass for that of the other
+    model = nn.Linear(2, 4, bias=False)  # both ranks' shards have the same shape, so a mix-up raises no error
     torch_fully_shard(model)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     seen: list[int] = []
@@ -502,5 +504,5 @@ def train_locally(place: Place, settings: dict[str, Any], folder: Path) -> tuple
                 seen += x.tolist()
                 if local_training.local_step == 6 and not resumes:
                     dcp.save(local_training.state_dict(), checkpoint_id=folder)
-                    return part(), seen[:8]  # what came after the round is trained on again
+                    return part(), seen[:8]  # the samples after the round are trained on again
     return held, seen

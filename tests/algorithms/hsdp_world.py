@@ -1,6 +1,6 @@
-"""Replica groups of several ranks: processes with a real manager each, which do what a test names.
+"""Replica groups with several ranks, as processes with real managers that run functions for a test.
 
-They are forked from one that has imported torch, and stay for many tests; each test is a job of its own.
+The processes are forked from a server that has imported torch, and are reused. Each test is a separate job.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ ANSWER_S = 40.0
 
 @dataclass(frozen=True)
 class Place:
-    """Where a process is."""
+    """The position of a process among the groups and ranks."""
 
     group: int
     rank: int
     groups: int
     ranks: int
     number: int
-    """Counts all ranks of all groups."""
+    """The index of this process among all ranks of all groups."""
 
 
 def live(place: Place, store: str, pipe: Connection, device: str, total: int) -> None:
-    """Do what the test says, until it has nothing more to say."""
+    """Run the functions that the test sends, until it sends no more."""
     torch.set_num_threads(1)
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
@@ -63,12 +63,12 @@ def live(place: Place, store: str, pipe: Connection, device: str, total: int) ->
 
 
 class World:
-    """Groups of ranks, and what they answer."""
+    """The processes of several replica groups, and the pipes that return their results."""
 
     def __init__(
         self, folder: Path, etcd: str, *, groups: int = 0, ranks: int | Sequence[int], device: str = "cpu"
     ) -> None:
-        """`ranks` is how many each group has, or a number for each."""
+        """Create the world. `ranks` is the size of every group, or a size for each group."""
         self._folder = folder
         self._etcd = etcd
         self._device = device
@@ -91,9 +91,9 @@ class World:
             theirs.close()
 
     def run(self, case: Callable[..., Any], *arguments: Any, **settings: Any) -> list[Any]:
-        """Call `case(place, settings, *arguments)` on all ranks; return what it does there, in order.
+        """Call `case(place, settings, *arguments)` on all ranks, and return the results in rank order.
 
-        The settings are those of a manager, of a job of its own.
+        `settings` are the manager's settings, with a new job name.
         """
         if not self.processes:
             self._start()
@@ -114,7 +114,7 @@ class World:
         return self.hear()
 
     def hear(self) -> list[Any]:
-        """Wait for the answers of all that live."""
+        """Wait for the results of all live processes."""
         answers, failures, deadline = [], [], time.monotonic() + ANSWER_S
         for place, pipe, process in zip(self.places, self._pipes, self.processes, strict=True):
             good, answer = True, None
@@ -123,19 +123,19 @@ class World:
                     good, answer = pipe.recv()
                 else:
                     good, answer = False, "does not answer"
-                    os.kill(process.pid or 0, signal.SIGUSR1)  # says where it is
+                    os.kill(process.pid or 0, signal.SIGUSR1)  # makes the process print its stack
             except EOFError:  # it was killed
                 process.join()
             if not good:
                 failures.append(f"{place}: {answer}")
             answers.append(answer)
-        if failures or None in answers:  # others are left in the middle of something
+        if failures or None in answers:  # the other processes may be stuck in a collective
             self.close()
         assert not failures, "\n".join(failures)
         return answers
 
     def close(self) -> None:
-        """End all processes."""
+        """Stop all processes."""
         for process in self.processes:
             process.kill()
             process.join()
@@ -143,5 +143,5 @@ class World:
 
 
 def manager(settings: dict[str, Any], **more: Any) -> ftkit.Manager:
-    """Make the manager of a case."""
+    """Create the manager for a test case."""
     return ftkit.Manager(handle_sigterm=False, **settings, **more)

@@ -1,4 +1,4 @@
-"""Local training of several members in one process, as its formulas read, to compare the real thing with."""
+"""A reference implementation of local training that applies the formulas to all replicas in one process."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def train(
     `inner_step(member, step, model)` writes into the model; `outer_step(fragment, G, D)` returns the new G.
     """
     models = [[p.clone() for p in start] for _ in range(members)]
-    lost = [[torch.zeros(p.shape) for p in start] for _ in range(members)]  # what a bfloat16 cannot hold
+    lost = [[torch.zeros(p.shape) for p in start] for _ in range(members)]  # the rounding error of bfloat16
     globals_ = [p.float() for p in start]
     rounds: list[tuple[int, torch.Tensor]] = []
     snapshots: Tensors = []

@@ -1,4 +1,4 @@
-"""One model, divided over the ranks of a group in each of torch's ways; and one life of a job for all."""
+"""One model, parallelized within a group in each way that torch offers, and one failure scenario."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ WIDTH, ROWS, MAX_NORM = 6, 16, 0.05
 
 
 class Experts(nn.Module):
-    """Two of them, which take the rows in turn; where each rank has one, the rows travel."""
+    """Two experts that take alternate rows. With one expert per rank, the rows are sent between ranks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,7 +49,7 @@ class Experts(nn.Module):
 
 
 class Attention(nn.Module):
-    """Each row looks at all, also at those of other ranks where the context is divided."""
+    """Attention over all rows, including the rows of other ranks under context parallelism."""
 
     is_divided = False
 
@@ -65,11 +65,11 @@ def blocks(*more: nn.Module) -> nn.Sequential:
 
 @dataclass
 class Divided:
-    """What a rank has of a model."""
+    """The part of a model that one rank holds."""
 
     module: nn.Module | list[nn.Module]
     backward: Callable[[torch.Tensor], object]
-    """Computes the gradients for the rows of the whole group."""
+    """A function that computes the gradients for the rows of the whole group."""
 
 
 def rows_of(model: nn.Module, mesh: DeviceMesh | None) -> Divided:
@@ -143,9 +143,10 @@ def rows(name: str, step: int) -> torch.Tensor:
 
 
 def life(place: Place, settings: dict[str, Any], way: str, device: str, folder: Path) -> dict[str, Any]:
-    """The last group comes late and heals; after two steps of all a rank of the first dies in its backward.
+    """Let the last group join late, and kill a rank of the first group after two joint steps.
 
-    Beside that each rank trains the whole model on the rows of all, and says how far it was from that.
+    The rank dies in its backward pass. Each rank also trains an unsharded reference model on all rows, and
+    reports its error against that reference.
     """
     alone = blocks(*{"experts": [Experts()], "context": [Attention()]}.get(way, []))
     model = copy.deepcopy(alone).to(device)
@@ -161,7 +162,7 @@ def life(place: Place, settings: dict[str, Any], way: str, device: str, folder: 
 
     def die(module: nn.Module, _: object, output: torch.Tensor) -> None:
         if is_time() and place.number == 0:
-            for other in range(1, place.groups):  # else it might die before their step has begun
+            for other in range(1, place.groups):  # otherwise it might die before their step has started
                 wait_until((folder / f"begun.{other}").exists)
             output.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
 
@@ -182,7 +183,7 @@ def life(place: Place, settings: dict[str, Any], way: str, device: str, folder: 
                 divided.backward(rows(m.replica_id, step).to(device))
             finally:
                 if is_time() and place.group == 0:
-                    os._exit(1)  # whatever torch says of its dead neighbour
+                    os._exit(1)  # exit regardless of the error that torch reports for the dead rank
             members = m.members()
             beside.zero_grad()
             (sum(alone(rows(name, step)).square().mean() for name in members) / len(members)).backward()

@@ -1,4 +1,4 @@
-"""What replica groups with different numbers of ranks do together."""
+"""The functions that ranks run in the tests of replica groups with different numbers of ranks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.conftest import wait_until
 
 
 def whole_state(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
-    """Return a digest of all weights and moments; all ranks of a group ask together."""
+    """Return a hash of all weights and moments. All ranks of a group must call this together."""
     sha = hashlib.sha256()
     for parameter in model.parameters():
         for tensor in (parameter, *optimizer.state[parameter].values()):
@@ -32,9 +32,9 @@ def whole_state(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
 def lose_a_small_group(
     place: Place, settings: dict[str, Any], folder: Path
 ) -> tuple[float, list[bool], list[tuple[int, str]]]:
-    """The last group dies in a backward pass, when all others have computed their gradients.
+    """Kill the last group in a backward pass, after all other groups have computed their gradients.
 
-    Return how far the averages were from those of one process, what has come of the steps, and the states.
+    Return the error of the averages against one process, the outcomes of the steps, and the states.
     """
     model = Net()
     alone = copy.deepcopy(model)
@@ -54,7 +54,7 @@ def lose_a_small_group(
         loader = ftkit.DataLoader(m, range(1000), 2, group_rank=place.rank, group_world_size=place.ranks)
 
         def look(_: torch.Tensor) -> None:
-            """The last gradient of a pass is there."""
+            """Run when the last gradient of a backward pass has been computed."""
             (folder / f"{m.current_step()}.{place.number}").touch()
             if dies and place.group == place.groups - 1:
                 for number in range(place.number):
@@ -65,7 +65,7 @@ def lose_a_small_group(
         while after < 3:
             steps.zero_grad()
             together = m.num_participants() == place.groups
-            dies = together and company == 4  # all groups count alike, whoever came first
+            dies = together and company == 4  # all groups have the same count, whichever started first
             next(loader)
             company += together
             if together:
@@ -91,9 +91,9 @@ def lose_a_small_group(
 
 
 def come_back_smaller(place: Place, settings: dict[str, Any], folder: Path) -> tuple[str, int]:
-    """Group 1 of two ranks dies. In its place comes one with a single rank, and without initial weights.
+    """Kill group 1, which has two ranks, and replace it by a single rank without initial weights.
 
-    Return the state after some steps together, and the step.
+    Return the state after some joint steps, and the step number.
     """
     if place.group == 2:
         settings = settings | {"replica_id": "trainer-1"}
@@ -118,7 +118,8 @@ def come_back_smaller(place: Place, settings: dict[str, Any], folder: Path) -> t
             steps.zero_grad()
             others = m.num_participants() - 1
             if place.group == 1 and others and m.current_step() >= 3:
-                (folder / f"dies.{place.rank}").touch()  # else one hears of the other's death, and says so
+                # otherwise one rank would notice the other's death and report it
+                (folder / f"dies.{place.rank}").touch()
                 wait_until((folder / f"dies.{1 - place.rank}").exists)
                 os.kill(os.getpid(), signal.SIGKILL)
             had_company = had_company or others > 0

@@ -1,7 +1,7 @@
-"""A world of replicas in one process that goes the way a test scripts it.
+"""Fake managers for several replicas in one process, whose behavior the test controls.
 
-It plays the manager's part towards data and optimizer: who is a member, who is healed, how the vote ends.
-No tensors travel here; what needs collectives is tested over gloo.
+The test decides the membership, the state transfers and the votes that loaders and optimizers see. No tensors
+are sent; code that needs collectives is tested over gloo.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _names = itertools.count()
 
 
 class ScriptedManager:
-    """One replica's view; `World.form` decides about its membership, the test calls `vote`."""
+    """One replica's fake manager. `World.form` sets its membership, and the test calls `vote`."""
 
     dealer = None
 
@@ -57,13 +57,13 @@ class ScriptedManager:
         self._on_abort.append(fn)
 
     def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:
-        """The test says when all ends."""
+        """Do nothing, because the test decides when training ends."""
 
     def declare_optimizer(self, optimizer: object, create_state: object) -> None:
         pass
 
     def on_vote(self, fn: Callable[[], None]) -> None:
-        """The test votes."""
+        """Do nothing, because the test runs the votes."""
 
     def on_give_up(self, fn: Callable[[], None]) -> None:
         self._on_give_up.append(fn)
@@ -78,11 +78,11 @@ class ScriptedManager:
         self._on_quorum.append(fn)
 
     def cuts_differ(self) -> bool:
-        """All replicas hold whole models here."""
+        """Return False, because all replicas hold unsharded models here."""
         return False
 
     def highest(self, number: int) -> int:
-        """The other members have nothing to say."""
+        """Return this replica's number, because the other replicas contribute nothing."""
         return number
 
     def start_step(self) -> int:
@@ -165,13 +165,13 @@ class World:
         self.form([ScriptedManager(self) for _ in range(num_members)])
 
     def form(self, members: list[ScriptedManager]) -> None:
-        """Begin a quorum; each member enters it, healed, in its next `start_step`."""
+        """Start a quorum. Each member enters it with the current state in its next `start_step`."""
         self.quorum_id += 1
         self.members = sorted(members, key=lambda m: m.replica_id)
         self._waiting = set(members)
 
     def lose(self, manager: ScriptedManager) -> None:
-        """A member dies in the middle of a step, which the others go on with."""
+        """Remove a member in the middle of a step, which the other members continue."""
         self.members = [m for m in self.members if m is not manager]
 
     def admit(self, manager: ScriptedManager) -> None:

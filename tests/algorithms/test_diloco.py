@@ -23,7 +23,7 @@ from tests.algorithms.local_reference import Parts, train
 
 
 def lose_next_vote(manager: ftkit.Manager) -> None:
-    """Let the others hear the answer to this member's next vote, but not this member."""
+    """Drop the result of the next vote on this replica only."""
     votes = engine_of(manager).connections.votes
     highest = votes.highest
 
@@ -45,10 +45,10 @@ def step(optimizer: torch.optim.Optimizer, gradient: Callable[[torch.Tensor], to
 
 
 @pytest.mark.parametrize(("members", "parts", "delay"), [(2, 1, 0), (2, 3, 0), (3, 2, 1), (2, 1, 3)])
-def test_replicas_go_the_way_of_the_formulas(
+def test_replicas_match_the_reference_formulas(
     replicas: Replicas, members: int, parts: int, delay: int
 ) -> None:
-    """Bit for bit as in one process: what travels and who adds up makes no difference."""
+    """The result is bitwise equal to the single-process reference."""
     start = [torch.arange(30.0) + i for i in range(parts)]
 
     def learnt(member: int, number: int) -> float:
@@ -99,8 +99,8 @@ def test_local_sgd_takes_the_mean_weighted_by_work(replicas: Replicas) -> None:
         assert found == pytest.approx([2.5, 2.5, 6.5, 6.5], abs=1e-5)
 
 
-def test_all_have_alike_what_is_not_averaged(replicas: Replicas) -> None:
-    """A frozen layer and a permutation: with others the mean of what is trained is worthless."""
+def test_tensors_that_are_not_averaged_are_equal_on_all_replicas(replicas: Replicas) -> None:
+    """If a frozen layer or a permutation differed, averaging the trained weights would be meaningless."""
 
     def fn(manager: ftkit.Manager, i: int) -> list[torch.Tensor]:
         random = torch.Generator().manual_seed(i)
@@ -139,7 +139,7 @@ def test_complex_parameters_are_averaged_whole(replicas: Replicas) -> None:
 
 
 def test_several_optimizers_may_share_the_model(replicas: Replicas) -> None:
-    """One for matrices and one for the rest, say; what is added to them later would not be averaged."""
+    """An example is one optimizer for matrices and one for the rest. Later additions are refused."""
 
     def fn(manager: ftkit.Manager, i: int) -> list[float]:
         model = nn.Linear(1, 1)
@@ -160,7 +160,7 @@ def test_several_optimizers_may_share_the_model(replicas: Replicas) -> None:
 
 
 def test_a_group_that_carries_device_tensors_only_is_refused(replicas: Replicas) -> None:
-    """At once, and not after thirty rounds that have failed."""
+    """The error is raised immediately, not after thirty failed rounds."""
 
     class OnDevice(ftkit.ProcessGroupGloo):
         takes_host_tensors = ftkit.ProcessGroupNCCL.takes_host_tensors
@@ -174,7 +174,7 @@ def test_a_group_that_carries_device_tensors_only_is_refused(replicas: Replicas)
 
 
 def test_sync_averages_every_fragment_now(replicas: Replicas) -> None:
-    """Whatever the schedule; all then hold the same bits, also when nothing has happened since."""
+    """Afterwards all replicas are bitwise equal, regardless of the schedule and even without updates."""
 
     def fn(manager: ftkit.Manager, i: int) -> list[torch.Tensor]:
         model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3))
@@ -183,7 +183,7 @@ def test_sync_averages_every_fragment_now(replicas: Replicas) -> None:
         with diloco:
             found = []
             for _ in range(2):
-                for n in range(4 - i):  # not even equally far
+                for n in range(4 - i):  # the replicas take different numbers of steps
                     inner.zero_grad()
                     model(torch.randn(8, 3)).square().mean().backward()
                     inner.step()
@@ -198,10 +198,10 @@ def test_sync_averages_every_fragment_now(replicas: Replicas) -> None:
 
 
 @pytest.mark.slow
-def test_a_checkpoint_goes_on_where_it_was(replicas: Replicas, job: str, tmp_path: Any) -> None:
-    """Momentum of the outer optimizer and the place in the schedule included.
+def test_training_resumes_exactly_from_a_checkpoint(replicas: Replicas, job: str, tmp_path: Any) -> None:
+    """The checkpoint includes the outer optimizer's momentum and the position in the schedule.
 
-    Who has the checkpoint hands it to who has none, whatever their names.
+    A replica with the checkpoint sends it to replicas without it, regardless of their names.
     """
 
     def fn(manager: ftkit.Manager, i: int, *, rounds: int, resume: bool, save: bool) -> list[float]:
@@ -228,7 +228,7 @@ def test_a_checkpoint_goes_on_where_it_was(replicas: Replicas, job: str, tmp_pat
 
 @pytest.mark.slow
 def test_steps_before_a_checkpoint_weigh_nothing_after_it(replicas: Replicas, job: str) -> None:
-    """Samples are counted from the start of a process, and so must be inner steps."""
+    """Samples are counted from the start of the process, so inner steps must be too."""
     saved: list[dict[str, object]] = [{}, {}]
 
     def fn(manager: ftkit.Manager, i: int, *, steps: int) -> float:
@@ -253,7 +253,7 @@ def test_steps_before_a_checkpoint_weigh_nothing_after_it(replicas: Replicas, jo
 
 @pytest.mark.slow
 def test_a_checkpoint_may_be_older_than_the_digest_of_its_round(replicas: Replicas, job: str) -> None:
-    """The round thread digests what nobody waits for: a script that saves at once has the digest before."""
+    """The round thread hashes in the background, so an immediate save holds the previous hash."""
     saved: list[dict[str, object]] = [{}, {}]
 
     def fn(manager: ftkit.Manager, i: int) -> list[str]:
@@ -277,7 +277,7 @@ def test_a_checkpoint_may_be_older_than_the_digest_of_its_round(replicas: Replic
 
 
 def test_parameters_that_are_not_finite_are_replaced(replicas: Replicas) -> None:
-    """They weigh nothing, and the others do not notice."""
+    """They get zero weight, so the other replicas are unaffected."""
 
     def fn(manager: ftkit.Manager, i: int) -> float:
         model = nn.Linear(1, 1, bias=False)
@@ -294,8 +294,8 @@ def test_parameters_that_are_not_finite_are_replaced(replicas: Replicas) -> None
     assert replicas(2, fn) == [5.0, 5.0]
 
 
-def test_what_is_not_finite_in_one_fragment_is_replaced_in_all(replicas: Replicas) -> None:
-    """Else the next step spreads it again from those that have not had their round yet."""
+def test_non_finite_values_in_one_fragment_reset_all_fragments(replicas: Replicas) -> None:
+    """Otherwise the next step would spread the NaNs again from the fragments that were not reset."""
 
     def fn(manager: ftkit.Manager, i: int) -> list[float]:
         model = Parts([torch.zeros(1), torch.zeros(1)])
@@ -316,7 +316,7 @@ def test_what_is_not_finite_in_one_fragment_is_replaced_in_all(replicas: Replica
 def test_a_member_whose_global_parameters_differ_heals(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """L3: a flipped bit is found before the next round counts."""
+    """L3: a flipped bit is detected before the next round is committed."""
 
     def fn(manager: ftkit.Manager, i: int) -> tuple[list[float], list[str]]:
         model = nn.Linear(4, 1, bias=False)
@@ -327,14 +327,14 @@ def test_a_member_whose_global_parameters_differ_heals(
         digest = diloco._round.reckon
         begun: list[int] = []
 
-        def flip() -> None:  # on the round thread, between a round and its digest
+        def flip() -> None:  # runs on the round thread, between a round and its hash
             if diloco._round.number == 3 and not begun:
                 begun.append(events.count("healed"))
                 if i == 1:
                     values = diloco._global.values[0]
                     values[2] = values[2].nextafter(
                         torch.tensor(torch.inf)
-                    )  # its last bit, however large it is
+                    )  # flip the lowest bit, whatever the magnitude
             digest()
 
         monkeypatch.setattr(diloco._round, "reckon", flip)
@@ -352,7 +352,7 @@ def test_a_member_whose_global_parameters_differ_heals(
 @pytest.mark.parametrize(("fragments", "delay"), [(1, 0), (2, 1), (1, None)])
 @pytest.mark.slow
 def test_each_sample_is_trained_on_once(replicas: Replicas, fragments: int, delay: int | None) -> None:
-    """Samples are dealt ahead; all replicas come to the end of the data together."""
+    """Samples are assigned in advance, and all replicas reach the end of the data together."""
 
     def fn(manager: ftkit.Manager, i: int) -> tuple[list[int], int, int]:
         model = nn.Linear(1, 1)
@@ -372,15 +372,16 @@ def test_each_sample_is_trained_on_once(replicas: Replicas, fragments: int, dela
     (first, trained, step_), (second, *others) = replicas(2, fn)
     assert sorted(first + second) == sorted([*range(101)] * 2)
     assert min(len(first), len(second)) > 20
-    assert delay is None or len(second) > len(first)  # else each goes at its own pace
+    # without a fixed delay, each replica runs at its own pace
+    assert delay is None or len(second) > len(first)
     assert [trained, step_] == others
     assert trained == 202
 
 
 @pytest.mark.parametrize("quantize", ["int8", "int4"])
 @pytest.mark.slow
-def test_what_quantisation_loses_is_sent_later(replicas: Replicas, quantize: str) -> None:
-    """The mean of what all have learnt arrives in the end, though each round sends a rough copy."""
+def test_the_quantization_error_is_sent_later(replicas: Replicas, quantize: str) -> None:
+    """The mean of all updates eventually arrives, although each round sends only an approximation."""
 
     def fn(manager: ftkit.Manager, i: int) -> list[float]:
         model = nn.Linear(50, 1, bias=False)
@@ -400,8 +401,8 @@ def test_what_quantisation_loses_is_sent_later(replicas: Replicas, quantize: str
     assert first == pytest.approx((1.5 * torch.linspace(0.1, 1.0, 50)).tolist(), abs=2e-3)
 
 
-def test_large_buffers_take_nothing_from_the_parameters_beside_them(replicas: Replicas) -> None:
-    """Values share a scale when they are quantised: a count of samples would leave parameters none."""
+def test_large_buffers_do_not_reduce_the_precision_of_quantized_parameters(replicas: Replicas) -> None:
+    """Quantized values share a scale, so a large counter would round the parameter updates to zero."""
 
     def fn(manager: ftkit.Manager, i: int) -> tuple[float, float]:
         model = nn.Linear(2, 1, bias=False)
@@ -418,8 +419,8 @@ def test_large_buffers_take_nothing_from_the_parameters_beside_them(replicas: Re
 
 
 @pytest.mark.parametrize("loads", [True, False])
-def test_what_replicas_share_step_by_step_is_refused(replicas: Replicas, loads: bool) -> None:
-    """A DataLoader that is made too early would wait for steps that never come."""
+def test_per_step_loaders_and_optimizers_are_refused(replicas: Replicas, loads: bool) -> None:
+    """A DataLoader that is created too early would wait for manager steps that never happen."""
 
     def fn(manager: ftkit.Manager, i: int) -> None:
         model = nn.Linear(2, 1)
@@ -436,8 +437,8 @@ def test_what_replicas_share_step_by_step_is_refused(replicas: Replicas, loads: 
     replicas(1, fn)
 
 
-def test_gradients_may_travel_as_small_integers_too(replicas: Replicas) -> None:
-    """`manager.allreduce` outside of local training."""
+def test_gradients_can_be_quantized_too(replicas: Replicas) -> None:
+    """This tests quantization in `manager.allreduce`, outside of local training."""
 
     def fn(manager: ftkit.Manager, i: int) -> list[float]:
         mean, total = torch.linspace(-1, 1, 100) * (i + 1), torch.full((3,), 2.0)
@@ -455,8 +456,8 @@ def test_gradients_may_travel_as_small_integers_too(replicas: Replicas) -> None:
     assert first == pytest.approx([*(torch.linspace(-1, 1, 100) * 1.5).tolist(), 4, 4, 4], abs=0.02)
 
 
-def test_an_inner_step_between_rounds_asks_nobody(replicas: Replicas) -> None:
-    """L4: it goes on though the round thread and the keeper's reader hold all their locks."""
+def test_an_inner_step_between_rounds_takes_no_lock(replicas: Replicas) -> None:
+    """L4: the step proceeds while the round thread and the keeper's reader hold all their locks."""
 
     def fn(manager: ftkit.Manager, i: int) -> int:
         model = nn.Linear(2, 1)
@@ -490,7 +491,7 @@ def test_an_inner_step_between_rounds_asks_nobody(replicas: Replicas) -> None:
 
 
 def test_a_round_whose_vote_was_lost_on_one_member_is_applied_there(replicas: Replicas) -> None:
-    """The others have committed it: nothing is received, and no step of anybody is lost."""
+    """The peers have committed the round, so no state is transferred and no step is lost."""
 
     def fn(manager: ftkit.Manager, i: int) -> tuple[list[float], list[str]]:
         model = nn.Linear(3, 1, bias=False)
@@ -518,7 +519,7 @@ def test_a_round_whose_vote_was_lost_on_one_member_is_applied_there(replicas: Re
 
 
 def test_the_context_ends_while_a_round_waits_for_a_snapshot(replicas: Replicas) -> None:
-    """No further inner step will take it. Whoever asks for a round afterwards is told so."""
+    """No further inner step will take the snapshot. Requesting a round afterwards raises an error."""
 
     def fn(manager: ftkit.Manager, i: int) -> None:
         model = nn.Linear(1, 1)
@@ -536,8 +537,10 @@ def test_the_context_ends_while_a_round_waits_for_a_snapshot(replicas: Replicas)
 
 
 @pytest.mark.parametrize("delay", [0, None])
-def test_who_leaves_the_context_early_holds_nobody_up(replicas: Replicas, delay: int | None) -> None:
-    """Its script may go on for hours in the manager's context, but the others write the checkpoints."""
+def test_a_replica_that_leaves_the_context_early_does_not_block_the_others(
+    replicas: Replicas, delay: int | None
+) -> None:
+    """Its script may run for hours in the manager's context, while the others write the checkpoints."""
     all_train, others_are_done = threading.Barrier(2), threading.Event()
 
     def fn(manager: ftkit.Manager, i: int) -> bool:
@@ -556,8 +559,8 @@ def test_who_leaves_the_context_early_holds_nobody_up(replicas: Replicas, delay:
     assert replicas(2, fn, min_replicas=1) == [False, True]
 
 
-def test_a_quantised_round_that_is_repeated_sends_the_same(replicas: Replicas) -> None:
-    """What was sent in vain is no measure of what this member has learnt."""
+def test_a_retried_quantized_round_sends_the_same_values(replicas: Replicas) -> None:
+    """The values of a failed attempt must not replace the replica's pseudo-gradient."""
 
     def fn(manager: ftkit.Manager, i: int) -> float:
         model = nn.Linear(1, 1, bias=False)
@@ -586,10 +589,10 @@ def test_a_quantised_round_that_is_repeated_sends_the_same(replicas: Replicas) -
 
 
 @pytest.mark.slow
-def test_who_leaves_hands_over_though_steps_are_long(
+def test_a_leaving_replica_sends_its_updates_even_if_steps_are_long(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A fragment travels at the end of a step of all members, so that several take a while."""
+    """Each fragment is sent at the end of a step of all replicas, so several fragments take a while."""
     monkeypatch.setattr(round_thread, "PARTING_S", 1.0)
 
     def fn(manager: ftkit.Manager, i: int) -> list[float]:
@@ -610,8 +613,8 @@ def test_who_leaves_hands_over_though_steps_are_long(
     assert min(first, second) > 1.0, "the mean of what both have learnt"
 
 
-def test_who_joins_receives_what_the_script_of_another_keeps(replicas: Replicas) -> None:
-    """On the training threads of both, and before the first step; weights are the global ones anyway."""
+def test_a_joiner_receives_the_script_state_of_a_peer(replicas: Replicas) -> None:
+    """The callbacks run on both training threads before the first step. The weights are the global ones."""
     kept: dict[int, dict[str, Any]] = {}
     trains, joined = threading.Event(), threading.Event()
 
@@ -650,7 +653,7 @@ def test_who_joins_receives_what_the_script_of_another_keeps(replicas: Replicas)
 
 
 def test_global_parameters_are_there_before_the_first_step(replicas: Replicas) -> None:
-    """A script may look at them, or save them, whenever it likes; only the context has one beginning."""
+    """A script may read or save them at any time, but may enter the context only once."""
 
     def fn(manager: ftkit.Manager, i: int) -> None:
         model = nn.Linear(1, 1, bias=False)
@@ -659,7 +662,7 @@ def test_global_parameters_are_there_before_the_first_step(replicas: Replicas) -
         with torch.no_grad():
             model.weight.fill_(3.0)
         with pytest.raises(FtkitError, match="enter the context"):
-            manager.participating_rank()  # each would take itself for the first
+            manager.participating_rank()  # otherwise every replica would take itself for rank 0
         with local.global_parameters():
             assert model.weight.item() == 3.0
         ((saved,),) = local.state_dict().values()
@@ -674,8 +677,10 @@ def test_global_parameters_are_there_before_the_first_step(replicas: Replicas) -
     replicas(1, fn)
 
 
-def test_who_joins_or_resumes_has_the_rate_of_the_others(replicas: Replicas, job: str) -> None:
-    """It follows from the last one, not from the place; the checkpoint is from the middle of a round."""
+def test_a_replica_that_joins_or_resumes_has_the_learning_rate_of_its_peers(
+    replicas: Replicas, job: str
+) -> None:
+    """Each learning rate depends on the previous one, and the checkpoint is from the middle of a round."""
     saved: dict[str, Any] = {}
 
     def fn(manager: ftkit.Manager, i: int, *, rounds: int, more: int = 0) -> tuple[int, float]:
@@ -704,8 +709,8 @@ def test_who_joins_or_resumes_has_the_rate_of_the_others(replicas: Replicas, job
     assert again == [(16, 0.5**16)] * 2
 
 
-def test_schedules_keep_to_the_place_of_the_job(replicas: Replicas) -> None:
-    """Who is fast makes more steps, and would come to the end of its schedule long before the others."""
+def test_schedulers_follow_the_step_count_of_the_job(replicas: Replicas) -> None:
+    """Otherwise a fast replica would reach the end of its schedule long before the others."""
 
     def fn(manager: ftkit.Manager, i: int) -> tuple[int, int]:
         model = nn.Linear(1, 1)
@@ -724,7 +729,7 @@ def test_schedules_keep_to_the_place_of_the_job(replicas: Replicas) -> None:
 
 
 def test_a_schedule_ends_with_the_data(replicas: Replicas) -> None:
-    """Then the last round is merged before its time, and counts as a whole one."""
+    """The last round is then merged early, and counts as a full round."""
 
     def fn(manager: ftkit.Manager, i: int) -> int:
         model = nn.Linear(1, 1)
@@ -739,8 +744,8 @@ def test_a_schedule_ends_with_the_data(replicas: Replicas) -> None:
     assert replicas(2, fn) == [64, 64]
 
 
-def test_who_joins_between_a_round_and_its_merge_has_the_place_of_the_job(replicas: Replicas) -> None:
-    """The others count their steps since the round before until they merge."""
+def test_a_replica_that_joins_before_a_merge_gets_the_step_count_of_the_job(replicas: Replicas) -> None:
+    """Until they merge, the other replicas still count their steps from the previous round."""
     committed, joined = threading.Event(), threading.Event()
 
     def fn(manager: ftkit.Manager, i: int) -> list[int]:

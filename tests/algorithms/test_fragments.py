@@ -1,4 +1,4 @@
-"""Which parts of a model are averaged together, and when."""
+"""Tests of how a model is split into fragments, and when each fragment is averaged."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_a_delay_must_end_before_the_next_round() -> None:
 
 @given(st.lists(st.integers(1, 30), min_size=1, max_size=7), st.integers(1, 3))
 def test_fragments_are_of_about_equal_size(sizes: list[int], num: int) -> None:
-    """Within 4/3 of the best possible; each tensor once."""
+    """The largest fragment is within 4/3 of the optimum, and each tensor appears once."""
     parts = cut(sizes, num)
     assert sorted(i for part in parts for i in part) == list(range(len(sizes)))
     best = min(
@@ -70,16 +70,16 @@ def test_a_parameter_in_two_fragments_is_refused_by_name() -> None:
 
 
 def test_a_trained_parameter_in_no_fragment_is_refused() -> None:
-    """The members would come to differ in it, and nobody would notice."""
+    """The replicas would silently diverge in that parameter."""
     model = Tied()
-    with pytest.raises(ConfigError, match=r"of shape \[4, 4\], is in no fragment.*2 such"):
+    with pytest.raises(ConfigError, match=r"of shape \[4, 4\], is in no fragment.*affected parameters: 2"):
         fragments_of([model.inside], model.parameters())
 
 
-def test_a_parameter_that_wants_a_gradient_must_be_in_an_optimizer() -> None:
-    """Else somebody trains it by an optimizer that nobody knows of, and each member has its own."""
+def test_a_parameter_that_requires_a_gradient_must_be_in_an_optimizer() -> None:
+    """Otherwise an optimizer that ftkit does not know could train it differently on each replica."""
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    with pytest.raises(ConfigError, match=r"^0\.weight requires a gradient.*\(2 such\)"):
+    with pytest.raises(ConfigError, match=r"^0\.weight requires a gradient.*\(affected parameters: 2\)"):
         fragments_of(model, model[1].parameters())
 
 

@@ -1,4 +1,4 @@
-"""Local training ends with the held-out loss of data parallel: a small language model in one process."""
+"""Local training reaches the held-out loss of data parallelism, on a small language model."""
 
 from __future__ import annotations
 
@@ -60,5 +60,5 @@ def train(members: int, batch: int, outer: type[Nesterov]) -> float:
 @pytest.mark.timeout(400)
 @pytest.mark.slow
 def test_local_training_learns_as_well_as_data_parallel() -> None:
-    """Averaged gradients of several members are those of one with all their samples."""
+    """The baseline is one replica with all samples, which equals averaging the replicas' gradients."""
     assert train(MEMBERS, BATCH, Nesterov) < 1.04 * train(1, MEMBERS * BATCH, Nesterov)

@@ -1,4 +1,4 @@
-"""Numbers that all replicas must know alike, in a step and between two."""
+"""Tests of metrics that are averaged over all replicas, during a step and between steps."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ def test_metrics_are_averaged_at_any_time(replicas: Replicas) -> None:
     assert first[2] == {f"m{k}": k / 2 for k in range(100)}
 
 
-def test_replicas_that_are_at_different_places_are_told(
+def test_replicas_that_average_different_metrics_are_warned(
     replicas: Replicas, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Else one would take a loss for an accuracy."""
+    """Otherwise a loss could be averaged with an accuracy."""
     assert replicas(2, lambda manager, i: manager.average_metrics({f"m{i}": i})) == [{"m0": 0.0}, {"m1": 1.0}]
     assert "different metrics; this replica has m1" in caplog.text
 
 
 @pytest.mark.parametrize("first_asks", [True, False])
-def test_loops_that_have_parted_do_not_stall(
+def test_loops_that_are_out_of_step_do_not_stall(
     replicas: Replicas, caplog: pytest.LogCaptureFixture, first_asks: bool
 ) -> None:
-    """One averages a metric while the other is in its next step, as after one has joined in mid-loop.
+    """One replica averages a metric while the other is in its next step, as after joining mid-loop.
 
     Each would wait for the other until `timeout`, which is longer than this test may take.
     """
@@ -80,7 +80,7 @@ def test_a_member_lost_meanwhile_costs_the_others_no_more_than_a_step(
 
     def run(manager: ftkit.Manager, i: int) -> list[float]:
         all_there = False
-        while not all_there:  # two are enough, and may be faster than the third one
+        while not all_there:  # two replicas form a quorum, and may start before the third
             manager.start_step()
             all_there = len(manager.members()) == 3
             assert manager.should_commit()
@@ -93,7 +93,8 @@ def test_a_member_lost_meanwhile_costs_the_others_no_more_than_a_step(
             manager.start_step()
         if i == 0:
             threading.Timer(0.2, gone.set).start()
-        found = [manager.average_metrics({"loss": float(i)})["loss"]]  # the third one will never tell its own
+        # the third replica never sends its value
+        found = [manager.average_metrics({"loss": float(i)})["loss"]]
         if in_step:
             assert not manager.should_commit()
         while manager.current_step() == done:
@@ -109,8 +110,8 @@ def test_a_member_lost_meanwhile_costs_the_others_no_more_than_a_step(
     assert second == [1.0 if in_step else 0.5, 0.5]
 
 
-def test_an_evaluation_ends_alike_for_all_who_are_left(replicas: Replicas) -> None:
-    """Else one of them would end training early, and the other not; so they do not wait for a third."""
+def test_an_evaluation_gives_the_same_result_on_all_survivors(replicas: Replicas) -> None:
+    """Otherwise only one survivor might stop training early. They do not wait for a third replica."""
     gone = threading.Event()
 
     def run(manager: ftkit.Manager, i: int) -> list[float]:
@@ -127,7 +128,7 @@ def test_an_evaluation_ends_alike_for_all_who_are_left(replicas: Replicas) -> No
     assert replicas(3, run, min_replicas=3) == [[1.0, 0.5, 0.5], [1.0, 0.5, 0.5], [1.0]]
 
 
-def test_who_has_seen_no_samples_does_not_count(replicas: Replicas) -> None:
+def test_a_replica_without_samples_does_not_count(replicas: Replicas) -> None:
     def run(manager: ftkit.Manager, i: int) -> tuple[float, float]:
         mean = manager.average_metrics({"loss": 2.0 if i else math.nan}, weight=i)["loss"]
         return mean, manager.average_metrics({"loss": float(i)}, weight=0)["loss"]
@@ -137,8 +138,8 @@ def test_who_has_seen_no_samples_does_not_count(replicas: Replicas) -> None:
         assert math.isnan(of_nothing)
 
 
-def test_averages_of_batch_norm_are_made_alike(replicas: Replicas) -> None:
-    """Each replica keeps those of its own samples, and would decide by another evaluation than the others."""
+def test_batch_norm_statistics_are_averaged(replicas: Replicas) -> None:
+    """Otherwise each replica would evaluate with its own statistics, and could decide differently."""
 
     def run(manager: ftkit.Manager, i: int) -> dict[str, torch.Tensor]:
         model = torch.nn.Sequential(torch.nn.BatchNorm1d(50), torch.nn.BatchNorm1d(2))

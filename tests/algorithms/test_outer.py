@@ -1,4 +1,4 @@
-"""The outer state: G, its optimizer, and the merge."""
+"""Tests of the outer state: the global parameters G, their optimizer, and the merge."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.algorithms.local_reference import Parts, train
 
 
 class Members:
-    """Several members of a job, driven by hand; the sum over them is made here."""
+    """Several replicas that the test steps manually. This class computes their all-reduce."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ TABLE = {
     (0, 0.0, True): ([-11, -35, -59], [-23, -47], [-59, -53]),
     (0, 0.5, True): ([-11, -29, -44], [-23, -35], [-40.25, -38]),
     (1, 0.0, True): ([-7, -31, -55], [-19, -43], [-57, -51]),
-    # What torchft has published of its own rule (its fixtures `test_diloco_mocked_updates_0` to `_5`).
+    # The values that torchft publishes for its rule (fixtures `test_diloco_mocked_updates_0` to `_5`).
     (0, 0.0, False): ([-11, -35, -59], [-23, -47], [-59, -53]),
     (0, 0.5, False): ([-11, -29, -44], [-23, -35], [-40.25, -38]),
     (0, 1.0, False): ([-11, -23, -35], [-23, -23], [-29, -29]),
@@ -87,7 +87,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize(("delay", "alpha", "keep_overlap"), TABLE)
-def test_two_fragments_go_the_published_way(delay: int, alpha: float, keep_overlap: bool) -> None:
+def test_two_fragments_match_the_published_values(delay: int, alpha: float, keep_overlap: bool) -> None:
     """Both parameters begin at 1, each inner step subtracts 2, and SGD of lr 2 steps G every 3 steps."""
     members = Members([torch.ones(1), torch.ones(1)], 2, sgd(2.0), alpha=alpha, keep_overlap=keep_overlap)
     rounds = members.train(15, Schedule(6, 2, delay), lambda member, step, model: [p.sub_(2) for p in model])
@@ -107,14 +107,14 @@ MERGED = {
     (1, 0.5): [-6, -15, -21.5, -29, -35.75],
     (1, 1.0): [-5, -11, -17, -23, -29],
 }
-"""From the same fixtures: a member's own value of a fragment right after the round that has averaged it."""
+"""A replica's local value of a fragment right after its round, from the same fixtures."""
 
 
 @pytest.mark.parametrize(("delay", "alpha"), MERGED)
-def test_a_member_goes_the_published_way_step_by_step(delay: int, alpha: float) -> None:
-    """Sixteen states of each fixture. That of a failure has them, too, at the survivor.
+def test_a_replica_matches_the_published_values_step_by_step(delay: int, alpha: float) -> None:
+    """Compare sixteen states of each fixture. The survivor in torchft's failure fixture has the same.
 
-    Its joiner begins with what another member has not sent yet, though, and ours with the global parameters.
+    Its joiner starts with a peer's unsent updates, however, whereas ours starts with the global parameters.
     """
     found: list[list[float]] = []
 
@@ -138,10 +138,10 @@ def test_a_member_goes_the_published_way_step_by_step(delay: int, alpha: float) 
 @pytest.mark.parametrize("delay", [0, 1, 3])
 @pytest.mark.parametrize("fragments", [1, 2, 3])
 @pytest.mark.parametrize("num", [2, 3])
-def test_members_have_the_bits_of_the_formulas(
+def test_replicas_are_bitwise_equal_to_the_reference(
     num: int, fragments: int, delay: int, dtype: torch.dtype
 ) -> None:
-    """Whatever the number of members and fragments, the overlap and the precision."""
+    """This holds for any number of replicas and fragments, any overlap and any precision."""
     generator = torch.Generator().manual_seed(num)
     start = [torch.randn(40 + i, generator=generator).to(dtype) for i in range(fragments)]
 
@@ -169,7 +169,7 @@ def test_members_have_the_bits_of_the_formulas(
 
 
 def test_local_sgd_alone_changes_no_bit() -> None:
-    """Nobody to average with: training is what it is without ftkit."""
+    """With no peer to average with, training is the same as without ftkit."""
     start = [torch.randn(1000)]
     members = Members(start, 1, lambda *_: None, averages=True)
     with torch.no_grad():
@@ -182,8 +182,8 @@ def test_local_sgd_alone_changes_no_bit() -> None:
 
 @pytest.mark.parametrize("averages", [False, True])
 @pytest.mark.parametrize("delay", [0, 1])
-def test_small_steps_add_up_where_the_model_cannot_hold_them(averages: bool, delay: int) -> None:
-    """A bfloat16 of 1 grows by 1/128 at least: half of that, the mean of two members, was lost each time."""
+def test_updates_below_the_precision_of_the_model_accumulate(averages: bool, delay: int) -> None:
+    """The smallest bfloat16 increment of 1 is 1/128, so a mean update of half that would be lost."""
     start = [torch.ones(1, dtype=torch.bfloat16)]
     members = Members(start, 2, sgd(1.0), averages=averages)
     rounds = members.train(
@@ -196,8 +196,8 @@ def test_small_steps_add_up_where_the_model_cannot_hold_them(averages: bool, del
 
 
 @pytest.mark.parametrize("averages", [False, True])
-def test_what_was_not_sent_stays_in_the_next_difference(averages: bool) -> None:
-    """L2: nothing that a member has learnt is lost or counted twice, whatever was sent of it."""
+def test_unsent_updates_stay_in_the_next_pseudo_gradient(averages: bool) -> None:
+    """L2: no update is lost or counted twice, however much of it was sent."""
     members = Members(
         [torch.zeros(4)], 2, lambda o, m: None if averages else sgd(1.0)(o, m), averages=averages
     )
@@ -214,7 +214,7 @@ def test_what_was_not_sent_stays_in_the_next_difference(averages: bool) -> None:
     assert other.tolist() == [4.0] * 4
 
 
-def test_a_member_without_a_share_takes_what_the_others_have_learnt() -> None:
+def test_a_replica_with_zero_weight_merges_the_updates_of_its_peers() -> None:
     members = Members([torch.zeros(4)], 2, sgd(1.0))
     giver, taker = members.outers
     for model, learnt in zip(members.models, (6.0, 100.0), strict=True):
@@ -230,7 +230,7 @@ def test_a_member_without_a_share_takes_what_the_others_have_learnt() -> None:
     assert next(members.models[1].parameters()).tolist() == [106.0] * 4, "its own way is still its own"
 
 
-def test_what_is_not_finite_is_seen() -> None:
+def test_non_finite_parameters_are_detected() -> None:
     members = Members([torch.zeros(4), torch.zeros(3)], 1, sgd(1.0))
     with torch.no_grad():
         next(members.models[0].parameters())[1] = float("inf")
@@ -280,8 +280,8 @@ def test_buffers_are_averaged_though_the_outer_optimizer_knows_only_parameters()
 
 
 @pytest.mark.parametrize("outer", [lambda o, _: Nesterov(o), sgd(0.5, momentum=0.9), sgd(1.0)])
-def test_a_joiner_goes_on_with_the_same_bits(outer: Callable) -> None:
-    """What heals is all that the next round depends on."""
+def test_a_joiner_continues_bitwise_equal(outer: Callable) -> None:
+    """The transferred state contains everything that the next round depends on."""
     old, new = (Members([torch.ones(5), torch.ones(2)], 1, outer) for _ in range(2))
     step = lambda member, step, model: [p.mul_(0.9) for p in model]  # noqa: E731
     old.train(7, Schedule(2, 2), step)
@@ -298,8 +298,8 @@ def test_another_models_state_is_refused() -> None:
         large.load_state_dict(small.state_dict())
 
 
-def test_an_outer_optimizer_goes_on_from_what_a_checkpoint_has_loaded_into_it() -> None:
-    """As scripts for torchft do, whose state functions save and load it with the rest."""
+def test_an_outer_optimizer_keeps_the_state_loaded_from_a_checkpoint() -> None:
+    """Scripts for torchft do this, because their state functions include the outer optimizer."""
     start = [torch.ones(2), torch.ones(3)]
     before = Parts(start)
     optimizer = torch.optim.SGD(before.parameters(), lr=0.5, momentum=0.9)
@@ -319,7 +319,7 @@ def test_an_outer_optimizer_goes_on_from_what_a_checkpoint_has_loaded_into_it() 
     torch.testing.assert_close(outer.values[0], torch.full((2,), 1.0 - 0.5 * 0.9 * 2.0))
 
 
-def test_an_outer_optimizer_must_have_what_is_trained() -> None:
+def test_an_outer_optimizer_must_have_all_trained_parameters() -> None:
     model = Parts([torch.ones(2), torch.ones(3)])
     outer = GlobalParameters(fragments_of(list(model.parts), model.parameters()))
     swapped = [torch.optim.SGD(part.parameters(), lr=1.0) for part in reversed(model.parts)]

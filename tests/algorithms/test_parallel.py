@@ -1,4 +1,4 @@
-"""Any parallelism inside of a group needs one call: on CPUs over gloo, and on GPUs over NCCL."""
+"""Any parallelism within a group needs only one ftkit call, on CPUs over gloo and on GPUs over NCCL."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WAYS = [
 
 @pytest.fixture
 def live(tmp_path: Path, etcd_url: str) -> Live:
-    """Run `cases.life` with groups of so many ranks; return what the survivors tell."""
+    """Return a function that runs `cases.life` with given group sizes and returns the survivors' results."""
 
     def run(way: str, device: str, *ranks: int) -> list[dict[str, Any]]:
         world = World(tmp_path, etcd_url, ranks=ranks, device=device)
@@ -58,12 +58,12 @@ def test_a_group_heals_and_another_dies_without_a_lost_step(live: Live, way: str
         pytest.param("Interleaved1F1B+fsdp", (4, 4), marks=pytest.mark.extended),
     ],
 )
-def test_so_it_is_with_other_numbers_of_ranks(
+def test_recovery_works_with_other_numbers_of_ranks(
     live: Live, way: str, ranks: tuple[int, ...], device: str
 ) -> None:
     live(way, device, *ranks)
 
 
 @pytest.mark.gpu
-def test_so_it_is_with_gradients_that_fsdp_keeps_on_the_host(live: Live) -> None:
+def test_recovery_works_with_gradients_that_fsdp_keeps_on_the_host(live: Live) -> None:
     live("offloaded", "cuda", 2, 2, 2)

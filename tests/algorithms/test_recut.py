@@ -15,9 +15,9 @@ from tests.algorithms.hsdp_world import World
 
 @pytest.mark.slow
 def test_groups_of_two_two_and_one_ranks_hold_equal_states(tmp_path: Path, etcd_url: str) -> None:
-    """Weights and moments, bit for bit; and the step in which the small group dies is committed.
+    """Weights and moments are bitwise equal, and the step in which the small group dies is committed.
 
-    All groups take equally many samples, and each sample comes once.
+    All groups take the same number of samples, and each sample is used once.
     """
     world = World(tmp_path, etcd_url, ranks=(2, 2, 1))
     try:
@@ -42,7 +42,7 @@ def test_groups_of_two_two_and_one_ranks_hold_equal_states(tmp_path: Path, etcd_
 def test_a_group_that_was_killed_comes_back_with_another_number_of_ranks(
     tmp_path: Path, etcd_url: str
 ) -> None:
-    """It heals from parts that are cut in another way, and takes part."""
+    """It recovers from shards with a different layout, and then takes part in training."""
     world = World(tmp_path, etcd_url, ranks=(2, 2, 1))
     try:
         first, second, _, _, smaller = world.run(cases.come_back_smaller, tmp_path)

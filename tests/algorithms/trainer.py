@@ -1,4 +1,4 @@
-"""A training script that says what it has drawn and what was committed; run by test_whole."""
+"""A training script for test_whole that prints the samples it draws and the steps it commits."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import ftkit
 
 
 def build(length: int) -> tuple[nn.Module, torch.optim.Optimizer, list[torch.Tensor]]:
-    """Return what is trained, and on what; in double precision, so that only rounding is small."""
+    """Return the model, optimizer and data, in double precision to keep rounding errors small."""
     torch.manual_seed(5)
     model = nn.Sequential(nn.Linear(4, 16), nn.Tanh(), nn.Linear(16, 1)).double()
     data = [torch.full((4,), i / length, dtype=torch.float64) for i in range(length)]
@@ -22,12 +22,12 @@ def build(length: int) -> tuple[nn.Module, torch.optim.Optimizer, list[torch.Ten
 
 
 def loss_of(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
-    """Return the mean over the samples: the model learns a function of them."""
+    """Return the mean loss of learning a fixed function of the samples."""
     return (model(x) - (9 * x[:, :1]).sin()).square().mean()
 
 
 class Samples(torch.utils.data.Dataset[torch.Tensor]):
-    """Some of them cannot be loaded."""
+    """A dataset in which some samples fail to load."""
 
     def __init__(self, data: list[torch.Tensor], bad_every: int) -> None:
         self.data, self.bad_every = data, bad_every
@@ -101,7 +101,7 @@ def main() -> None:
                     say(unloaded=loader.indices)
                     continue
                 if not Path(args.hurry).exists():
-                    time.sleep(0.02 if manager.current_step() < 20 else 0.3)  # a model that takes its time
+                    time.sleep(0.02 if manager.current_step() < 20 else 0.3)  # simulate a slow model
                 optimizer.step()
                 if optimizer.committed:
                     say(

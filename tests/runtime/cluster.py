@@ -1,4 +1,4 @@
-"""Replica groups as real processes, for the tests of the whole spine."""
+"""Run replica groups as real processes for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Group:
             self.process = subprocess.Popen(command, stdout=out, stderr=err, env=environment)
 
     def rows(self) -> list[dict]:
-        """All complete lines so far; only the new ones are read."""
+        """Return all complete output lines so far, reading only the new ones."""
         with self.log.open("rb") as file:
             file.seek(self._read)
             new = file.read()
@@ -74,7 +74,7 @@ class Group:
         return self.process.poll() is None
 
     def signal(self, number: signal.Signals) -> float:
-        """Return a time before all that follows: who is woken may take this process's processor at once."""
+        """Send a signal and return the time just before it, since the receiver may preempt this process."""
         now = time.monotonic()
         self.process.send_signal(number)
         return now
@@ -86,7 +86,7 @@ class Group:
 
 
 class Cluster:
-    """A job's groups; ends all that it started."""
+    """The replica groups of one job. The cluster stops every process that it started."""
 
     def __init__(self, folder: Path, etcd: str, job: str, **settings: object) -> None:
         self.folder = folder
@@ -96,14 +96,14 @@ class Cluster:
         self.env |= {f"FTKIT_{k.upper()}": str(v) for k, v in settings.items()}
         self.groups: list[Group] = []
         self.orders = Orders(folder)
-        """For trainers that are started with `inside=True`."""
+        """The faults to inject into trainers that are started with `inside=True`."""
         self.wrap: Callable[..., list[str]] | None = None
-        """Given a replica id and a command: the command that runs it elsewhere."""
+        """A function from a replica id and a command to the command that runs it on another host."""
         self.loaded: tuple[str, ...] = ()
-        """Modules beside torch that take long to import: the trainers have them when they start."""
+        """Slow modules other than torch that the fork server imports for the trainers."""
 
     def train_with(self, script: str) -> None:
-        """Run this text in place of the usual trainer from now on."""
+        """Run this source code instead of the usual trainer from now on."""
         self.trainer = self.folder / "script.py"
         self.trainer.write_text(script)
 
@@ -156,19 +156,19 @@ class Cluster:
             time.sleep(0.03)
 
     def finish(self, groups: list[Group]) -> list[dict]:
-        """Let all end now, and return their last words."""
+        """Make all groups finish now, and return their last output rows."""
         self.until.touch()
         return self.wait_end(groups)
 
     def wait_end(self, groups: list[Group], timeout: float = 90.0) -> list[dict]:
-        """Wait until all have done their steps, and return their last words."""
+        """Wait until all groups have finished their steps, and return their last output rows."""
         self.wait(lambda: not any(g.alive for g in groups), "all to end", timeout=timeout)
         for g in groups:
             assert g.process.returncode == 0, (g.replica_id, g.process.returncode, g.stderr()[-2000:])
         return [next(r for r in g.rows() if r.get("done")) for g in groups]
 
     def check_versions(self) -> None:
-        """I1: one hash per version, over all processes that ever ran."""
+        """Check that each version has one hash across all processes that ever ran (I1)."""
         seen: dict[str, str] = {}
         for g in self.groups:
             for r in g.commits():
@@ -185,6 +185,6 @@ class Cluster:
 
 
 def longest_gap(commits: list[dict], since: float, until: float) -> float:
-    """Return the longest time between two commits around a stretch of time, in seconds."""
+    """Return the most seconds between two consecutive commits around a time interval."""
     times = [r["t"] for r in commits]
     return max(b - a for a, b in itertools.pairwise(times) if b > since and a < until)

@@ -12,7 +12,7 @@ from tests.runtime.cluster import Cluster
 
 @pytest.fixture
 def cluster(tmp_path: Path, job: str) -> Iterator[Callable[..., Cluster]]:
-    """Make a job's cluster; all its processes end with the test."""
+    """Return a factory for clusters whose processes are stopped after the test."""
     made: list[Cluster] = []
 
     def make(etcd: str, **settings: object) -> Cluster:

@@ -1,4 +1,4 @@
-"""A trainer that may flip a bit of its own state again and again, and says which; run by test_flips."""
+"""A trainer for test_flips that can repeatedly flip a bit of its own state, and reports which bit."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import time
 
 import torch
 from torch import nn
-from trainer import digest, run, say  # the file beside this one
+from trainer import digest, run, say  # trainer.py in this folder
 
 import ftkit
 
 SIZE = 149 * 151
-"""Elements of a tensor that is large, and no whole number of words."""
+"""The element count of a large tensor whose size is not a multiple of 8 bytes."""
 
 
 def build() -> tuple[nn.Module, torch.optim.Optimizer]:
-    """Return a model with tensors of all kinds, and an optimizer that keeps three for each."""
+    """Return a model with many kinds of tensors, and an optimizer with three state tensors for each."""
     torch.manual_seed(0)
     model = nn.Sequential(
         nn.Linear(149, 151), nn.BatchNorm1d(151), nn.Tanh(), nn.Linear(151, 3), nn.Tanh(), nn.Linear(3, 1)
@@ -26,7 +26,7 @@ def build() -> tuple[nn.Module, torch.optim.Optimizer]:
 
 
 def replicated(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
-    """Return all that must be equal on all replicas: weights, moments and counters, but no buffers."""
+    """Return the tensors that must be equal on all replicas: weights, moments and step counters."""
     found = {name: parameter.detach() for name, parameter in model.named_parameters()}
     for name, parameter in model.named_parameters():
         found |= {f"{key} of {name}": value for key, value in optimizer.state[parameter].items()}
@@ -34,7 +34,7 @@ def replicated(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, 
 
 
 def flip(rng: random.Random, tensors: dict[str, torch.Tensor], bits: list[int]) -> dict[str, object]:
-    """Flip one of these bits anywhere in any tensor; each tensor gets its share, however small."""
+    """Flip one of `bits` in a random element. Small tensors are chosen as often as large ones."""
     name, bit = rng.choice(sorted(tensors)), rng.choice(bits)
     memory = tensors[name].view(-1).view(torch.uint8)
     memory[4 * rng.randrange(len(memory) // 4) + bit // 8] ^= 1 << bit % 8
@@ -81,7 +81,8 @@ def main() -> None:
                     (net(x) - x.mean(1, keepdim=True)).square().mean().backward()
             try:
                 optimizer.step()
-            except ftkit.FtkitError as error:  # a step counter below 0, say; this member heals
+            # for example a negative step counter; this replica then recovers
+            except ftkit.FtkitError as error:
                 say(update_failed=str(error), step=step)
             state = replicated(model, inner)
             say(

@@ -1,4 +1,4 @@
-"""A local training whose numbers are whole, so that its log proves what became of each inner step."""
+"""A DiLoCo trainer with integer updates, so that its log shows what happened to each inner step."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from trainer import digest, run, say  # the file beside this one
+from trainer import digest, run, say  # trainer.py in this folder
 
 import ftkit
 from ftkit.algorithms.gradients import local
 
 
 class Model(nn.Module):
-    """Every parameter counts this member's inner steps."""
+    """A model whose parameters count this replica's inner steps."""
 
     def __init__(self, sizes: list[int]) -> None:
         super().__init__()
         self.weights = nn.ParameterList([nn.Parameter(torch.zeros(size)) for size in sizes])
 
     def forward(self) -> torch.Tensor:
-        """Let each element grow by one; only a model that is sharded needs this."""
+        """Return a loss that increases each element by one. Only a sharded model needs this."""
         for p in self.weights:
             assert p.min() == p.max(), "the ranks of the group have not merged in one inner step"
         return -sum(p.sum() for p in self.weights)
 
 
 def tell(diloco: ftkit.DiLoCo) -> None:
-    """Let a round say what it has sent and brought."""
+    """Make each round log what it sent and received."""
     part, outer, apply = diloco._round, diloco._global, diloco._round.apply
 
     def told(*, unchanged: bool) -> None:
@@ -89,7 +89,7 @@ def main() -> None:
             loader = None if not args.length else ftkit.DataLoader(manager, range(args.length), epochs=1)
             for _ in itertools.count() if loader is None else loader:
                 hurries = args.until and Path(args.until).exists()
-                if args.shard:  # all ranks of a group end in one step
+                if args.shard:  # all ranks of a group must stop in the same step
                     seen = torch.tensor(float(hurries))
                     dist.all_reduce(seen)
                     hurries = bool(seen)
@@ -103,7 +103,7 @@ def main() -> None:
                         p.grad = torch.full_like(p, -1.0)
                 begun, before = manager.current_step(), [p[0].item() for p in own]
                 if loader is not None:
-                    say(samples=loader.indices)  # before the round that may end this very step
+                    say(samples=loader.indices)  # log first, because this step may end with a round
                 inner.step()
                 say(
                     t=time.monotonic(),

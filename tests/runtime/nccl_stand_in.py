@@ -1,17 +1,17 @@
-"""A stand-in for torch's NCCL where there is no GPU: the timing and the traps of the real one, over gloo.
+"""A fake NCCL for hosts without a GPU, which reproduces the timing and pitfalls of NCCL over gloo.
 
-It behaves as ProcessGroupNCCL.cpp of torch 2.13 reads:
+It follows the source of ProcessGroupNCCL.cpp in torch 2.13:
 
-* A launch returns at once. The device runs one kernel after the other, and each ends when the test says so.
-* `wait()` and `synchronize()` make the current stream wait, not the CPU. A future is complete from birth.
-* `wait(timeout)` does stop the CPU, counts from the launch, and aborts the communicator when the time is
-  over. In a group that was made under TORCH_NCCL_BLOCKING_WAIT=1 so does `wait()`, after the group's timeout.
-* When a peer dies nobody is told: the kernel goes on waiting until the communicator is aborted.
-* An aborted kernel ends, and `is_completed()` says yes; its tensors hold anything.
-* A communicator that was aborted stays so.
-* A watchdog thread ends the process when a collective has failed, unless TORCH_NCCL_BLOCKING_WAIT=1.
+* A launch returns at once. The device runs kernels in order, and the test decides when each finishes.
+* `wait()` and `synchronize()` block the current stream, not the CPU. A future is complete from the start.
+* `wait(timeout)` does block the CPU, counts from the launch, and aborts the communicator on timeout.
+  So does `wait()`, with the group's timeout, in a group created under TORCH_NCCL_BLOCKING_WAIT=1.
+* The death of a peer is not reported: the kernel keeps waiting until the communicator is aborted.
+* An aborted kernel finishes and `is_completed()` returns True, but its tensors hold arbitrary values.
+* An aborted communicator stays aborted.
+* A watchdog thread terminates the process when a collective fails, unless TORCH_NCCL_BLOCKING_WAIT=1.
 
-Memory of the host stands for that of the device, so that who reads a result too early sees it.
+Host memory represents device memory, so code that reads a result too early gets wrong values.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ OPERATIONS = (*REDUCTIONS, *OTHERS)
 
 
 class Device:
-    """Says when a kernel may end: after `kernel_s`, or when the test calls `finish`."""
+    """A fake GPU whose kernels finish after `kernel_s`, or when the test calls `finish`."""
 
     def __init__(self) -> None:
         self.kernel_s: float | None = None
@@ -47,7 +47,7 @@ class Device:
         self._finished.release(kernels)
 
     def run(self, aborted: threading.Event) -> bool:
-        """Be busy with a kernel; say no when it was aborted."""
+        """Run one kernel, and return False if it was aborted."""
         if self.kernel_s is not None:
             return not aborted.wait(self.kernel_s)
         while not self._finished.acquire(timeout=0.001):
@@ -60,7 +60,7 @@ device = Device()
 
 
 class NcclWork(Work):
-    """A collective in a queue of the device."""
+    """A collective in the device's queue."""
 
     def __init__(self, group: ProcessGroupNCCL, name: str, arguments: tuple[Any, ...]) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class NcclWork(Work):
         return bool(self.error) or self.ended.is_set()
 
     def synchronize(self) -> None:
-        """Nothing to do: the CPU goes on."""
+        """Do nothing, because the real method does not block the CPU."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if timeout is not None or self.group.waits_on_cpu:
@@ -97,7 +97,7 @@ class NcclWork(Work):
 
 
 def staged(value: Any, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> Any:
-    """Copy the tensors in an argument, and note which belong together."""
+    """Copy the tensors in an argument, and record each original with its copy."""
     if isinstance(value, torch.Tensor):
         pairs.append((value, value.clone()))
         return pairs[-1][1]
@@ -105,7 +105,7 @@ def staged(value: Any, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> Any:
 
 
 class ProcessGroupNCCL:
-    """What torch has under this name, where it is built with NCCL."""
+    """A replacement for the class that torch provides when it is built with NCCL."""
 
     class Options:
         def __init__(self) -> None:
@@ -142,7 +142,7 @@ class ProcessGroupNCCL:
         self._aborted.set()
 
     def break_down(self, work: NcclWork, error: str) -> None:
-        """Let a collective fail as when the network reports an error."""
+        """Fail a collective as a network error would."""
         work.error = error
         if self.has_watchdog:
             os.abort()
@@ -163,7 +163,7 @@ class ProcessGroupNCCL:
     def _reduce(self, work: NcclWork, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> bool:
         if not device.run(self._aborted):
             return False
-        with suppress(RuntimeError):  # gloo says that a peer is dead, NCCL does not
+        with suppress(RuntimeError):  # gloo reports a dead peer, but NCCL does not
             if self._gloo is None:
                 self._gloo = self._meet()
             inner = getattr(self._gloo, work.name)(*staged(list(work.arguments), pairs))
@@ -178,13 +178,13 @@ class ProcessGroupNCCL:
 
 @contextmanager
 def a_gpu() -> Iterator[None]:
-    """Let torch say that there is a GPU."""
+    """Make torch report that a GPU is available."""
     with mock.patch.object(torch.cuda, "is_available", return_value=True):
         yield
 
 
 def install(put: Callable[[Any, str, Any], None] = setattr) -> None:
-    """Put it into torch's place."""
+    """Replace torch's NCCL with this fake."""
     put(dist, "ProcessGroupNCCL", ProcessGroupNCCL)
     put(dist, "ProcessGroupNCCL2", None)
     put(dist, "is_nccl_available", lambda: True)

@@ -1,4 +1,4 @@
-"""The trainer beside this file, whose gradients travel over the stand-in for NCCL."""
+"""Run trainer.py with its gradients sent over the fake NCCL."""
 
 from __future__ import annotations
 

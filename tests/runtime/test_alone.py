@@ -1,4 +1,4 @@
-"""A script runs by itself, without etcd and without another process."""
+"""Tests of standalone mode, in which a script runs without etcd and without a keeper process."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def make() -> tuple[nn.Module, torch.optim.Optimizer]:
 
 
 def test_a_script_trains_alone_as_in_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("FTKIT_ETCD", "127.0.0.1:1")  # nobody is there
+    monkeypatch.setenv("FTKIT_ETCD", "127.0.0.1:1")  # nothing listens on this port
     monkeypatch.setenv("FTKIT_ALONE", "1")
     with ftkit.Manager(min_replicas=2, handle_sigterm=False) as manager:
         model, inner = make()
@@ -42,14 +42,14 @@ def test_a_script_trains_alone_as_in_a_job(monkeypatch: pytest.MonkeyPatch) -> N
             optimizer.zero_grad()
             (wrapped(inputs) - targets).square().mean().backward()
             if manager.current_step() == 2 and manager.quorum_id == 1:
-                manager.report_error(RuntimeError("try again"))  # a lost step is repeated, in another quorum
+                manager.report_error(RuntimeError("try again"))  # a failed step is repeated in a new quorum
             optimizer.step()
         assert manager.current_step() == 5
         assert manager.members() == (manager.replica_id,)
         assert manager.quorum_id == 2
         assert keepers_of(os.getpid()) == []
         assert manager.is_checkpoint_writer()
-        engine_of(manager).step.rank.left_out = True  # as when it stood still, and others have gone on
+        engine_of(manager).step.rank.left_out = True  # as if it had been excluded while suspended
         assert not manager.is_checkpoint_writer(), "it would write over a newer checkpoint"
 
 
@@ -65,10 +65,10 @@ def test_local_training_runs_alone() -> None:
 
 
 @pytest.mark.parametrize("wrap", [ftkit.DistributedDataParallel, ftkit.replicate])
-def test_the_model_is_the_scripts_own_after_the_manager(
+def test_the_model_works_without_ftkit_after_the_manager_has_shut_down(
     wrap: Callable[[ftkit.Manager, nn.Module], object], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may be trained on by other means, as with local training after a warm-up."""
+    """The script may keep training it in another way, such as local training after a warm-up."""
     model, inner = make()
     with ftkit.Manager(alone=True, handle_sigterm=False) as manager:
         wrapped = wrap(manager, model)
@@ -108,8 +108,8 @@ with ftkit.Manager(alone=True) as manager:
 
 
 @pytest.mark.parametrize("how", ["steps", "rounds"])
-def test_a_notice_may_come_twice_and_is_soon_obeyed(how: str) -> None:
-    """A service manager sends it to each process, and the launcher once more to its groups."""
+def test_a_repeated_termination_signal_is_handled_promptly(how: str) -> None:
+    """A service manager sends SIGTERM to each process, and the launcher sends it again to its groups."""
     command = [sys.executable, "-c", SCRIPT, how]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as run:
         assert run.stdout is not None
@@ -126,7 +126,7 @@ def test_a_notice_may_come_twice_and_is_soon_obeyed(how: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
-def test_local_training_does_not_care_about_defaults(dtype: torch.dtype) -> None:
+def test_local_training_is_independent_of_torch_defaults(dtype: torch.dtype) -> None:
     before = torch.get_default_dtype()
     with ftkit.Manager(alone=True, handle_sigterm=False) as manager:
         model, inner = make()
@@ -155,8 +155,8 @@ def test_a_group_of_two_ranks_trains_alone() -> None:
     assert run.returncode == 0, run.stderr
 
 
-def test_a_loader_that_comes_too_late_is_told_what_has_joined_the_job() -> None:
-    """The script has made no step yet, as far as its author knows."""
+def test_the_error_for_a_late_loader_names_the_call_that_joined_the_job() -> None:
+    """From the author's point of view, the script has not taken a step yet."""
     with ftkit.Manager(alone=True, min_replicas=1, handle_sigterm=False) as manager:
         manager.average_metrics({"speed": 1.0})
         with pytest.raises(FtkitError, match="'data' comes too late to be healed"):

@@ -1,4 +1,4 @@
-"""What carries the gradients when the script does not say: NCCL between GPUs, else gloo."""
+"""Tests of the default backend for gradients: NCCL for GPUs, and gloo otherwise."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.runtime import nccl_stand_in
 
 
 def on_a_gpu() -> nn.Module:
-    """Return a model that says it lies on the second GPU; it has no memory."""
+    """Return a model that reports the second GPU as its device but allocates no memory."""
     with FakeTensorMode():
         return nn.ParameterList([torch.empty(2, 2, device="cuda:1")])
 
 
 def test_a_model_that_is_partly_on_the_host_is_not_on_a_gpu() -> None:
-    """CPU offload of FSDP2 keeps all parameters there, others keep an embedding."""
+    """FSDP2's CPU offload keeps all parameters on the host, and some models keep an embedding there."""
     registry = StateRegistry()
     assert registry.gpu() is None
     registry.declare_model(on_a_gpu())
@@ -42,14 +42,14 @@ def manager(etcd_url: str, job: str) -> Iterator[ftkit.Manager]:
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
-def test_where_there_is_no_nccl_the_first_step_says_what_to_do(manager: ftkit.Manager) -> None:
+def test_without_nccl_the_first_step_raises_an_error_with_advice(manager: ftkit.Manager) -> None:
     engine_of(manager).declare_model(on_a_gpu())
     for _ in range(2):
         with pytest.raises(ConfigError, match="use ProcessGroupGloo"):
             manager.start_step()
 
 
-def test_gradients_on_a_gpu_travel_over_nccl_and_others_are_refused(
+def test_gpu_gradients_use_nccl_and_other_tensors_are_refused(
     manager: ftkit.Manager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
@@ -60,10 +60,8 @@ def test_gradients_on_a_gpu_travel_over_nccl_and_others_are_refused(
         manager.allreduce(torch.ones(1))
 
 
-def test_gradients_on_the_host_travel_over_gloo(
-    manager: ftkit.Manager, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Also where there is an NCCL: what trains on CPUs never touches a GPU."""
+def test_cpu_gradients_use_gloo(manager: ftkit.Manager, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds even if NCCL is available: a model that trains on CPUs never touches a GPU."""
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
     engine_of(manager).declare_model(nn.Linear(2, 2))
     with nccl_stand_in.a_gpu():
@@ -71,10 +69,10 @@ def test_gradients_on_the_host_travel_over_gloo(
     assert manager.allreduce(torch.ones(1)).wait()
 
 
-def test_a_state_that_is_to_travel_over_nccl_is_refused(
+def test_state_transfer_over_nccl_is_refused(
     etcd_url: str, job: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever asks for it hears at the first step what to take instead, and not when somebody has to heal."""
+    """The first step reports the alternative, so the error does not wait for the first recovery."""
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
     with ftkit.Manager(
         etcd=etcd_url, job=job, replica_id="a", transport="pg", handle_sigterm=False
@@ -85,7 +83,7 @@ def test_a_state_that_is_to_travel_over_nccl_is_refused(
                 manager.start_step()
 
 
-def test_an_explicit_group_beats_the_choice(etcd_url: str, job: str) -> None:
+def test_an_explicit_process_group_overrides_the_default(etcd_url: str, job: str) -> None:
     group = ftkit.ProcessGroupGloo(timeout_s=5)
     with ftkit.Manager(group, etcd=etcd_url, job=job, replica_id="a", handle_sigterm=False) as manager:
         engine_of(manager).declare_model(on_a_gpu())

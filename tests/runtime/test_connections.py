@@ -1,4 +1,4 @@
-"""What connects the members of a quorum, and how it ends."""
+"""Tests of the connections between a quorum's members, and of aborting them."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from ftkit.runtime.connections import Connections
 
 
 class Slow(Connections):
-    """Takes its time to find its place, as in a quorum of thousands of members; the quorum ends meanwhile."""
+    """Connections whose setup is slow, as in a huge quorum, so that the quorum ends in the meantime."""
 
     def _place(self, *arguments: Any) -> Any:
         self.abort("b has died")
         return super()._place(*arguments)
 
 
-def test_nobody_waits_for_the_members_of_a_quorum_that_is_over() -> None:
+def test_a_rank_does_not_wait_for_the_members_of_an_ended_quorum() -> None:
     settings = Settings.resolve(
         {}, etcd="http://127.0.0.1:1", job="j", replica_id="a", rendezvous_timeout=20.0
     )

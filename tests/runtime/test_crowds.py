@@ -1,4 +1,4 @@
-"""Many at once: joiners, spares, and everything going wrong in the same moment."""
+"""Tests of simultaneous events: many joining replicas, spares, and several failures at once."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from tests.runtime.cluster import Cluster, Group
 
 MakeCluster = Callable[..., Cluster]
 START_S = 150.0
-"""The time for five processes to start and heal on a busy machine."""
+"""The seconds allowed for five processes to start and receive the state on a busy machine."""
 
 
 def in_quorum(groups: list[Group], n: int, since: float) -> list[Group]:
-    """The groups that have committed with n members since then."""
+    """Return the groups that have committed a step with `n` members after the time `since`."""
     return [g for g in groups if g.commits(since, n)]
 
 
 @pytest.mark.timeout(2 * START_S + 120)
 @pytest.mark.slow
 def test_five_join_at_once_and_the_spare_one_takes_over(cluster: MakeCluster, etcd_url: str) -> None:
-    """Who is above `max_replicas` waits without a word against it, and fills the first gap."""
+    """A replica in excess of `max_replicas` waits quietly, and replaces the first replica that fails."""
     c = cluster(etcd_url, max_replicas=5)
     words = ("--period-ms", 30)
     first = c.start_all(1, *words)[0]
@@ -50,7 +50,7 @@ def test_five_join_at_once_and_the_spare_one_takes_over(cluster: MakeCluster, et
 def test_etcd_is_wiped_while_one_member_dies_and_another_joins(
     cluster: MakeCluster, own_etcd: EtcdServer
 ) -> None:
-    """I8: nobody is there to prove the death to, and the newcomer may be faster than the old quorum."""
+    """I8: the death cannot be recorded in etcd, and the new replica may be faster than the old quorum."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(3, "--period-ms", 20)
     own_etcd.wipe()

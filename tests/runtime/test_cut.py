@@ -1,4 +1,4 @@
-"""Which models and optimizers let each replica group have its own number of ranks."""
+"""Tests of which models and optimizers allow replica groups with different numbers of ranks."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import torch
 from ftkit.runtime.cut import cut_of, is_elementwise
 
 
-def test_a_rank_alone_holds_all_and_one_of_several_must_say_what_it_holds() -> None:
-    """A plain parameter may be one thing on one rank of a group, and another on the next."""
+def test_a_single_rank_holds_the_whole_model_and_several_ranks_must_describe_their_shards() -> None:
+    """A plain parameter may hold different values on different ranks of a group."""
     parameters = list(torch.nn.Linear(3, 2).parameters())
     assert cut_of(parameters, alone=True)
     assert cut_of(parameters, alone=True) != cut_of(parameters[:1], alone=True)
@@ -17,7 +17,7 @@ def test_a_rank_alone_holds_all_and_one_of_several_must_say_what_it_holds() -> N
 
 
 class Own(torch.optim.AdamW):
-    """Nobody knows what it does."""
+    """An optimizer subclass whose update rule ftkit does not know."""
 
 
 @pytest.mark.parametrize(
@@ -30,18 +30,18 @@ class Own(torch.optim.AdamW):
         (Own, torch.float32, False),
     ],
 )
-def test_only_optimizers_that_are_known_to_update_each_element_by_itself_will_do(
+def test_only_known_elementwise_optimizers_are_accepted(
     kind: type[torch.optim.Optimizer], dtype: torch.dtype, is_one: bool
 ) -> None:
-    """Others would give other bits where a tensor is divided otherwise."""
+    """With other optimizers, the result would depend on how a tensor is sharded."""
     optimizer = kind([torch.nn.Parameter(torch.zeros(3, 3, dtype=dtype))])
     assert is_elementwise(optimizer) == is_one
 
 
 @pytest.mark.parametrize("name", ["Adadelta", "Adagrad", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SGD"])
 @pytest.mark.slow
-def test_an_update_gives_equal_bits_however_a_tensor_is_divided(name: str) -> None:
-    """A processor computes most elements several at a time, and the odd ones at the end one by one."""
+def test_an_update_is_bitwise_equal_for_every_sharding(name: str) -> None:
+    """A CPU computes most elements with vector instructions, and the remainder one at a time."""
     more = {"momentum": 0.9} if name == "SGD" else {}
     start, grads = torch.randn(1003), torch.randn(5, 1003)
 

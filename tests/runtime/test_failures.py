@@ -1,4 +1,4 @@
-"""One replica group fails in every way that it can; the others go on, and all end with the same bits."""
+"""One replica group fails in each possible way; the others continue, and all finish bitwise equal."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def come_back(c: Cluster, groups: list[Group], *args: object) -> None:
 def test_a_killed_group_costs_no_step_and_comes_back(
     cluster: MakeCluster, etcd_url: str, inside: str
 ) -> None:
-    """The survivors salvage the step in which their peer dies, also inside of backward."""
+    """The survivors complete the step in which their peer dies, even during the backward pass."""
     c = cluster(etcd_url)
     groups = c.start_all(3, "--period-ms", 30)
     for _ in range(3):
@@ -52,8 +52,8 @@ def test_a_killed_group_costs_no_step_and_comes_back(
 
 
 @pytest.mark.slow
-def test_only_the_killed_one_of_five_ends(cluster: MakeCluster, etcd_url: str) -> None:
-    """gloo tells only the neighbours in its ring; the others must be freed by the abort."""
+def test_only_the_killed_replica_of_five_exits(cluster: MakeCluster, etcd_url: str) -> None:
+    """gloo notifies only the neighbors in its ring, so the abort must release the other replicas."""
     c = cluster(etcd_url)
     groups = c.start_all(5, "--period-ms", 20)
     since = groups[-1].signal(signal.SIGKILL)
@@ -65,10 +65,10 @@ def test_only_the_killed_one_of_five_ends(cluster: MakeCluster, etcd_url: str) -
 @pytest.mark.parametrize("what", ["trainer", "host"])
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_frozen_group_is_given_up_after_its_lease_and_heals_when_it_thaws(
+def test_a_frozen_group_is_evicted_after_its_lease_and_heals_when_it_resumes(
     cluster: MakeCluster, etcd_url: str, what: str
 ) -> None:
-    """SIGSTOP sends no message: the keeper sees it, or, when it is frozen too, the lease runs out."""
+    """The keeper detects a stopped trainer. If the keeper is frozen too, the lease expires."""
     c = cluster(etcd_url, lease_ttl=2, timeout=60)
     groups = c.start_all(3)
     frozen = groups[-1]
@@ -89,7 +89,7 @@ def test_a_frozen_group_is_given_up_after_its_lease_and_heals_when_it_thaws(
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_hung_training_thread_is_noticed_and_its_process_ended(cluster: MakeCluster, etcd_url: str) -> None:
-    """Its other threads live, its lease is kept: only its progress tells."""
+    """The other threads keep running and the lease stays alive, so only missing progress shows the hang."""
     c = cluster(etcd_url, progress_timeout=2)
     groups = c.start_all(3)
     since = groups[-1].signal(signal.SIGUSR1)
@@ -100,7 +100,7 @@ def test_a_hung_training_thread_is_noticed_and_its_process_ended(cluster: MakeCl
 
 @pytest.mark.slow
 def test_sigterm_leaves_at_a_boundary_without_a_lost_step(cluster: MakeCluster, etcd_url: str) -> None:
-    """A spot instance's notice is no failure: the leaver exits 0, the others lose nothing."""
+    """A preemption notice is not a failure: the replica exits with 0, and the others lose nothing."""
     c = cluster(etcd_url)
     groups = c.start_all(3, "--period-ms", 30)
     since = groups[-1].signal(signal.SIGTERM)
@@ -111,7 +111,7 @@ def test_sigterm_leaves_at_a_boundary_without_a_lost_step(cluster: MakeCluster, 
 
 
 def test_a_join_costs_the_others_no_step(cluster: MakeCluster, etcd_url: str) -> None:
-    """All switch at the same boundary, after a vote that said so."""
+    """All replicas switch quorum at the same step boundary, which they agree on in a vote."""
     c = cluster(etcd_url)
     groups = c.start_all(2, "--period-ms", 20)
     since = time.monotonic()
@@ -124,10 +124,10 @@ def test_a_join_costs_the_others_no_step(cluster: MakeCluster, etcd_url: str) ->
 
 @pytest.mark.parametrize("period_ms", [20, 1500])
 @pytest.mark.slow
-def test_nobody_waits_for_the_quorum_of_a_newcomer(
+def test_training_does_not_wait_for_the_quorum_of_a_joining_replica(
     cluster: MakeCluster, etcd_url: str, period_ms: int
 ) -> None:
-    """It forms while the others compute, however long their steps are: they find it at the next vote."""
+    """The new quorum forms while the others compute, and they enter it at their next vote."""
     c = cluster(etcd_url)
     groups = c.start_all(2, "--period-ms", period_ms)
     since = time.monotonic()
@@ -143,8 +143,8 @@ def test_nobody_waits_for_the_quorum_of_a_newcomer(
 
 
 @pytest.mark.slow
-def test_failures_leave_no_trace_in_the_bits(cluster: MakeCluster, etcd_url: str, job: str) -> None:
-    """With all groups required, three failures and none give the same batches: equal bit for bit."""
+def test_failures_do_not_change_the_trained_weights(cluster: MakeCluster, etcd_url: str, job: str) -> None:
+    """If all groups are required, a run with three failures is bitwise equal to a run without any."""
     args = ("--steps", 60, "--period-ms", 15, "--seed", 7)
     troubled = cluster(etcd_url, min_replicas=3)
     groups = [troubled.start(f"trainer-{i}", *args) for i in range(3)]
@@ -164,7 +164,7 @@ def test_failures_leave_no_trace_in_the_bits(cluster: MakeCluster, etcd_url: str
 
 @pytest.mark.slow
 def test_a_held_gil_does_not_lose_the_lease(cluster: MakeCluster, etcd_url: str) -> None:
-    """The keeper is a process of its own; the others wait for the slow step."""
+    """The keeper is a separate process, so the lease stays alive and peers wait for the slow step."""
     c = cluster(etcd_url, lease_ttl=2)
     groups = [
         c.start("trainer-0"),
@@ -187,7 +187,7 @@ def _longest_pause(group: Group) -> float:
 
 @pytest.mark.slow
 def test_a_dead_keeper_is_replaced_without_a_lost_step(cluster: MakeCluster, etcd_url: str) -> None:
-    """The new keeper takes the record over: same incarnation, no new quorum."""
+    """The new keeper takes over the member record, with the same incarnation and no new quorum."""
     c = cluster(etcd_url, lease_ttl=2)
     groups = c.start_all(2)
     quorum = groups[0].commits()[-1]["epoch"]
@@ -212,7 +212,7 @@ def _another_keeper(group: Group, old: int) -> bool:
 
 @pytest.mark.slow
 def test_an_update_that_fails_half_way_heals_from_the_others(cluster: MakeCluster, etcd_url: str) -> None:
-    """I5: a half-applied update is no state; the member takes the others' state before it votes again."""
+    """I5: a partly applied update is invalid, so the replica loads its peers' state before it votes."""
     c = cluster(etcd_url)
     groups = c.start_all(2)
     odd = c.start("trainer-2", "--fail-at", groups[0].commits()[-1]["step"] + 120)
@@ -225,7 +225,7 @@ def test_an_update_that_fails_half_way_heals_from_the_others(cluster: MakeCluste
 
 @pytest.mark.slow
 def test_a_member_that_always_fails_is_named_and_leaves(cluster: MakeCluster, etcd_url: str) -> None:
-    """The others go on without it."""
+    """The other replicas continue without it."""
     c = cluster(etcd_url, max_retries=3)
     groups = c.start_all(2)
     bad = c.start("trainer-2", "--report-always")

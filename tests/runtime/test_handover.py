@@ -1,4 +1,4 @@
-"""What the ranks of a group hear of their rounds, they hear in the same inner step."""
+"""All ranks of a group process the events of a round in the same inner step."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DEADLINE_S = 60.0
 
 
 class Ranks:
-    """Agree like the ranks of a group: all of them, or none."""
+    """A simulated agreement among a group's ranks, which completes only when all ranks take part."""
 
     def __init__(self, num: int) -> None:
         self._numbers: list[int] = []
@@ -33,8 +33,8 @@ class Ranks:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_all_ranks_hear_news_in_one_inner_step(seed: int) -> None:
-    """Also when one trains or talks faster than the other, and when they wait for the news."""
+def test_all_ranks_process_an_event_in_the_same_inner_step(seed: int) -> None:
+    """This holds when one rank trains or reports faster, and when the ranks block on an event."""
     ranks, heard, last = Ranks(3), [[], [], []], 60
     handovers: list[Handover[int]] = [Handover(ranks.agree, lambda: None) for _ in range(3)]
 
@@ -54,7 +54,7 @@ def test_all_ranks_hear_news_in_one_inner_step(seed: int) -> None:
             steps += 1
             if looks:
                 told.look()
-            if steps % 7 == 0 and told.place != last:  # as all do here
+            if steps % 7 == 0 and told.place != last:  # all ranks wait at this point
                 told.wait()
             if told.place != before:
                 heard[i].append((steps, told.place))
@@ -69,8 +69,8 @@ def test_all_ranks_hear_news_in_one_inner_step(seed: int) -> None:
     assert heard[0] == heard[1] == heard[2]
 
 
-def test_a_snapshot_is_taken_back_when_a_quorum_has_to_form_first() -> None:
-    """The next inner step changes what was to be copied; a request of before means nothing any more."""
+def test_a_snapshot_is_withdrawn_when_a_quorum_has_to_form_first() -> None:
+    """The next inner step changes the parameters, so the earlier request is obsolete."""
     woken: list[bool] = []
     rounds: Handover[int] = Handover(None, lambda: woken.append(True))
     rounds.tell(rounds.joined, 0, ahead=0, wanted=0, received=False, committed=False)

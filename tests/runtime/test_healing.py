@@ -1,4 +1,4 @@
-"""Members that heal at the same time hand on what they have; what a heal brought before it failed is kept."""
+"""Replicas that recover together forward chunks to each other, and a failed transfer keeps its progress."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SIZE = 24 * MB
 
 
 class Member:
-    """A member's state and transport; its way to the others counts what it sends."""
+    """A replica's state and transport, with a connection that counts the bytes that it sends."""
 
     def __init__(self, name: str, version: Version, limit: int = 1 << 40) -> None:
         self.name, self.rank = name, Rank(name)
@@ -40,7 +40,7 @@ class Member:
         )
         state = StateRegistry()
         state.register("weights", lambda loaded: None, lambda: self.weights)
-        # There is no other rank to agree with; and that all members are done is not asked here.
+        # There is no other rank to agree with, and this test does not need the final barrier.
         alone = cast(Connections, SimpleNamespace(agree=lambda words: words))
         self.healer = Healer(self.transport, state, alone, Settings.resolve({}))
 
@@ -82,7 +82,7 @@ def make() -> Iterator[Callable[..., Member]]:
         member.close()
 
 
-def test_four_that_heal_cost_the_source_little_more_than_one(make: Callable[..., Member]) -> None:
+def test_four_joiners_cost_the_source_little_more_than_one(make: Callable[..., Member]) -> None:
     source = make("a", Version(3, 7))
     healing = [make(name, FRESH) for name in "bcde"]
     heal([source, *healing], 4)
@@ -92,7 +92,7 @@ def test_four_that_heal_cost_the_source_little_more_than_one(make: Callable[...,
     assert sum(member.proxy.bytes_sent for member in healing) > 2 * SIZE
 
 
-def test_a_heal_that_failed_is_taken_up_where_it_was(make: Callable[..., Member]) -> None:
+def test_a_failed_heal_resumes_where_it_stopped(make: Callable[..., Member]) -> None:
     dying, other = make("a", Version(3, 7), SIZE // 2), make("b", Version(3, 7))
     joiner = make("c", FRESH)
     heal([dying, joiner], 4)

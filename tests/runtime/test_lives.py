@@ -1,4 +1,4 @@
-"""A job's whole life, with real replica groups: its end, who returns after it, and how it is resumed."""
+"""Tests with real replica groups of a job's end, of replicas that restart after it, and of resuming."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ MakeCluster = Callable[..., Cluster]
 
 
 @pytest.mark.slow
-def test_who_is_started_by_hand_after_the_end_ends_and_another_run_trains(
+def test_a_replica_started_after_the_end_exits_and_a_new_run_trains(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
-    """It would train everything anew, alone, and might save its result over that of the others."""
+    """Otherwise the replica would train from scratch alone, and might overwrite the job's result."""
     c = cluster(etcd_url)
     groups = c.start_all(3, "--steps", 200)
     groups[2].process.kill()
     assert [end["step"] for end in c.wait_end(groups[:2])] == [200, 200]
-    for _ in range(2):  # it may be started again and again
+    for _ in range(2):  # it may be restarted repeatedly
         late = c.start("trainer-2", "--steps", 200, "--start-again")
         c.wait(lambda: not late.alive, "who comes back to end")  # noqa: B023
         assert late.process.returncode == 0, late.stderr()[-2000:]
@@ -62,7 +62,7 @@ for batch in data:
         (0, "1 / 0", False),
     ],
 )
-def test_a_script_that_ends_without_shutdown_has_finished_if_it_comes_to_its_end(
+def test_a_script_that_completes_without_shutdown_finishes_the_job(
     cluster: MakeCluster,
     etcd_url: str,
     job: str,
@@ -70,7 +70,7 @@ def test_a_script_that_ends_without_shutdown_has_finished_if_it_comes_to_its_end
     last: str,
     ends: bool | None,
 ) -> None:
-    """Who is started again later has nothing left to do then; where nobody can know, the script is told."""
+    """A later restart then has nothing to do. If ftkit cannot know that, it informs the script."""
     c = cluster(etcd_url)
     c.train_with(WITHOUT_SHUTDOWN.format(loads=loads) + last)
     group = c.start("trainer-0")
@@ -81,10 +81,10 @@ def test_a_script_that_ends_without_shutdown_has_finished_if_it_comes_to_its_end
 
 
 @pytest.mark.slow
-def test_training_has_finished_also_when_the_one_that_saves_dies_after_the_last_step(
+def test_the_job_is_finished_even_if_the_checkpoint_writer_dies_after_the_last_step(
     cluster: MakeCluster, etcd_url: str, job: str
 ) -> None:
-    """Started again, it would train everything anew, and save that over what the others have."""
+    """Otherwise the restarted replica would train from scratch and overwrite the job's result."""
     c = cluster(etcd_url, min_replicas=2)
     last = """
 import time
@@ -102,16 +102,17 @@ while manager.errored() is None:
 
 
 @pytest.mark.slow
-def test_who_thaws_in_the_next_life_yields_to_those_who_train(
+def test_a_replica_that_wakes_after_a_resume_yields_to_the_running_replicas(
     cluster: MakeCluster, own_etcd: EtcdServer
 ) -> None:
-    """I9: it used to put its old quorum above the running one, for which all then waited without limit."""
+    """I9: its old quorum must not supersede the running quorum, or all replicas would wait forever."""
     c = cluster(own_etcd.url, lease_ttl=2)
     *killed, straggler = c.start_all(3)
     frozen = (straggler.keeper_pid(), straggler.process.pid)
     for pid in frozen:
         os.kill(pid, signal.SIGSTOP)
-    lease_over = time.monotonic() + 2.5  # who is back before is a running member, and leads (I8)
+    # a replica that returns earlier is still a member, and takes precedence (I8)
+    lease_over = time.monotonic() + 2.5
     for group in killed:
         group.process.kill()
         group.process.wait()
@@ -124,14 +125,14 @@ def test_who_thaws_in_the_next_life_yields_to_those_who_train(
         os.kill(pid, signal.SIGCONT)
     c.wait_together([*groups, straggler], since=time.monotonic())
     for group in groups:
-        steps = [r["step"] for r in group.steps()]  # the second begins with those that the first has done
+        steps = [r["step"] for r in group.steps()]  # the second run continues from the steps of the first
         assert steps == list(range(steps[0], steps[0] + len(steps)))
         assert all(r["ok"] for r in group.steps())
 
 
 @pytest.mark.slow
-def test_who_thaws_after_the_end_ends_too(cluster: MakeCluster, etcd_url: str) -> None:
-    """It waited for the others, who had nothing left to do."""
+def test_a_replica_that_wakes_after_the_end_exits_too(cluster: MakeCluster, etcd_url: str) -> None:
+    """It must not wait for replicas that have already finished."""
     c = cluster(etcd_url, lease_ttl=2, min_replicas=2)
     *others, straggler = c.start_all(3, "--steps", 400)
     frozen = (straggler.keeper_pid(), straggler.process.pid)
@@ -164,10 +165,10 @@ print(json.dumps({"done": True, "number": number, "weights": model.weight.tolist
 
 
 @pytest.mark.slow
-def test_who_comes_back_in_a_scripts_second_training_goes_on_to_that(
+def test_a_replica_that_restarts_during_a_second_training_skips_the_first(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
-    """The models differ, and the first training is over: alone it would wait there in vain."""
+    """The first training has ended and uses another model, so the replica would wait there forever."""
     c = cluster(etcd_url, min_replicas=2)
     c.train_with(TWO_TRAININGS)
     first, second = c.start("trainer-0"), c.start("trainer-1")
@@ -194,8 +195,10 @@ with ftkit.Manager() as manager, ftkit.LocalSGD(manager, model, optimizer, sync_
 
 
 @pytest.mark.slow
-def test_who_waits_to_train_locally_can_be_told_to_leave(cluster: MakeCluster, etcd_url: str) -> None:
-    """It has learnt nothing yet that it might hand over: by a signal, or since the others have finished."""
+def test_a_replica_that_waits_to_start_local_training_can_be_asked_to_leave(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """It has no updates to send yet, so a signal or the end of the job makes it leave."""
     c = cluster(etcd_url)
     c.train_with(LOCAL_TRAINING)
     waits = c.start("trainer-0", min_replicas=2)

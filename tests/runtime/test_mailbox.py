@@ -1,4 +1,4 @@
-"""What a rank's mailbox says of a quorum that was offered."""
+"""Tests of how a rank's mailbox stores offered quorums."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ def offer(number: int) -> Offer:
     return Offer(quorum=Quorum(id=number, seats=seats, proposer="a", reason="start"), records={})
 
 
-def test_an_offer_waits_until_it_is_taken_and_is_counted_for_good() -> None:
-    """Who asks again says which offers it has seen, so that a wish that crosses one on its way is void."""
+def test_an_offer_is_kept_until_it_is_taken_and_its_id_is_remembered() -> None:
+    """A join request names the newest offer seen, so a request that crosses an offer is ignored."""
     mailbox = Mailbox()
     mailbox.deliver(offer(3))
     assert mailbox.take_offer() == (offer(3), 3)
@@ -24,8 +24,8 @@ def test_an_offer_waits_until_it_is_taken_and_is_counted_for_good() -> None:
     assert not mailbox.offer
 
 
-def test_an_offer_that_is_for_later_does_not_wait() -> None:
-    """The quorum after the running one is met at once, by another thread."""
+def test_an_offer_of_the_next_quorum_is_not_kept() -> None:
+    """Another thread connects to the next quorum immediately."""
     mailbox = Mailbox()
     mailbox.on_offer = lambda _: True
     mailbox.deliver(offer(3))

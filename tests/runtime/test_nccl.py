@@ -1,4 +1,4 @@
-"""Replicas whose gradients travel over NCCL: a stand-in with its timing, in real processes."""
+"""Tests of replica processes that send their gradients over a fake NCCL with realistic timing."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.runtime.cluster import Cluster
 
 @pytest.fixture
 def nccl(cluster: Callable[..., Cluster], etcd_url: str, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A job whose reductions take the device longer than anybody looks at them at a time."""
+    """Return a cluster whose all-reduces take longer on the device than one polling interval."""
     monkeypatch.setenv("KERNEL_S", "0.03")
     made = cluster(etcd_url)
     made.trainer = Path(__file__).with_name("nccl_trainer.py")
@@ -22,7 +22,7 @@ def nccl(cluster: Callable[..., Cluster], etcd_url: str, monkeypatch: pytest.Mon
 
 @pytest.mark.slow
 def test_replicas_commit_equal_steps(nccl: Cluster) -> None:
-    """Each wait for a reduction must leave it alone until it has ended on the device."""
+    """Waiting for an all-reduce must not disturb it before it has finished on the device."""
     groups = nccl.start_all(2)
     nccl.check_versions()
     assert all(row["ok"] for g in groups for row in g.steps())
@@ -31,7 +31,7 @@ def test_replicas_commit_equal_steps(nccl: Cluster) -> None:
 @pytest.mark.parametrize("how", ["anywhere", "backward"])
 @pytest.mark.slow
 def test_a_killed_replica_costs_no_step_and_comes_back(nccl: Cluster, how: str) -> None:
-    """NCCL tells nobody that a peer is dead: the survivors' kernels are aborted, and started again."""
+    """NCCL does not report a dead peer, so the survivors' kernels are aborted and launched again."""
     groups = nccl.start_all(3)
     since = groups[-1].signal(signal.SIGUSR2 if how == "backward" else signal.SIGKILL)
     nccl.wait(lambda: all(len(g.commits(since, 2)) >= 3 for g in groups[:2]), "the survivors", groups[:2])

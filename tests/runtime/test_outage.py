@@ -1,4 +1,4 @@
-"""etcd goes away, stands still, or loses its data, while real replica groups train."""
+"""Tests in which etcd goes down, freezes or loses its data while real replica groups train."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MakeCluster = Callable[..., Cluster]
 
 
 def train_for(c: Cluster, groups: list[Group], seconds: float) -> None:
-    """Let the job train for a while; nobody may end."""
+    """Let the job train for a while, and check that no group exits."""
     until = time.monotonic() + seconds
     c.wait(lambda: time.monotonic() > until, "time to pass", groups)
 
@@ -25,7 +25,7 @@ def failed_steps(groups: list[Group]) -> list[dict]:
 
 @pytest.mark.slow
 def test_an_outage_costs_no_step_and_no_pause(cluster: MakeCluster, own_etcd: EtcdServer) -> None:
-    """I7: membership is watched, not asked for; a running quorum needs no etcd."""
+    """I7: replicas watch membership instead of polling it, so a running quorum does not need etcd."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(2)
     quorum = groups[0].commits()[-1]["epoch"]
@@ -37,7 +37,7 @@ def test_an_outage_costs_no_step_and_no_pause(cluster: MakeCluster, own_etcd: Et
     train_for(c, groups, 5)
     assert {g.commits()[-1]["epoch"] for g in groups} == {quorum}
     assert not failed_steps(groups)
-    late = c.start("trainer-2")  # and the job is still open
+    late = c.start("trainer-2")  # new replicas can still join
     c.wait_together([*groups, late], since=late.started)
     c.check_versions()
 
@@ -46,7 +46,7 @@ def test_an_outage_costs_no_step_and_no_pause(cluster: MakeCluster, own_etcd: Et
 def test_a_frozen_etcd_that_loses_every_lease_costs_at_most_one_quorum(
     cluster: MakeCluster, own_etcd: EtcdServer
 ) -> None:
-    """I7: all keys vanish at one moment without proof of death, and are put again."""
+    """I7: all keys vanish at once without proof of death, and the keepers write them again."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(3)
     quorum = groups[0].commits()[-1]["epoch"]
@@ -61,8 +61,8 @@ def test_a_frozen_etcd_that_loses_every_lease_costs_at_most_one_quorum(
 
 
 @pytest.mark.slow
-def test_a_wiped_etcd_is_given_its_quorum_back(cluster: MakeCluster, own_etcd: EtcdServer) -> None:
-    """I8: the running members know better than an empty etcd, and a joiner heals from them."""
+def test_the_quorum_is_restored_in_a_wiped_etcd(cluster: MakeCluster, own_etcd: EtcdServer) -> None:
+    """I8: the running replicas take precedence over an empty etcd, and a joiner recovers from them."""
     c = cluster(own_etcd.url, lease_ttl=2)
     groups = c.start_all(2)
     own_etcd.wipe()
@@ -75,10 +75,8 @@ def test_a_wiped_etcd_is_given_its_quorum_back(cluster: MakeCluster, own_etcd: E
 
 
 @pytest.mark.slow
-def test_without_word_from_etcd_for_too_long_nobody_commits(
-    cluster: MakeCluster, own_etcd: EtcdServer
-) -> None:
-    """I3: after `outage_grace` the members may have been replaced; when etcd is back they go on."""
+def test_no_replica_commits_after_a_long_etcd_outage(cluster: MakeCluster, own_etcd: EtcdServer) -> None:
+    """I3: after `outage_grace` the replicas may have been replaced. They continue when etcd is back."""
     c = cluster(own_etcd.url, lease_ttl=2, outage_grace=4, takeover_after=8)
     groups = c.start_all(2)
     own_etcd.kill()

@@ -1,4 +1,4 @@
-"""Machines that cannot reach each other: network namespaces whose switch is parted, in silence."""
+"""Tests of network partitions, using network namespaces whose switch silently drops packets."""
 
 from __future__ import annotations
 
@@ -58,8 +58,10 @@ def start(
 
 
 @pytest.mark.long
-def test_of_two_sides_one_commits(cluster: MakeCluster, machines: Machines, tmp_path: Path) -> None:
-    """I3: with `min_replicas=1` both halves would be enough; the one without etcd must stand still."""
+def test_only_one_side_of_a_partition_commits(
+    cluster: MakeCluster, machines: Machines, tmp_path: Path
+) -> None:
+    """I3: with `min_replicas=1` either side could train, so the side without etcd must pause."""
     names = [f"trainer-{i}" for i in range(4)]
     with etcd_on(machines, "etcd", tmp_path) as url:
         c = cluster(url, lease_ttl=2, min_replicas=1)
@@ -78,10 +80,10 @@ def test_of_two_sides_one_commits(cluster: MakeCluster, machines: Machines, tmp_
 
 
 @pytest.mark.slow
-def test_of_two_sides_that_both_reach_etcd_one_commits(
+def test_only_one_side_commits_if_both_sides_reach_etcd(
     cluster: MakeCluster, machines: Machines, tmp_path: Path
 ) -> None:
-    """I6: no lease runs out, so nobody is dead; those who reach each other must not wait for the others."""
+    """I6: no lease expires, but the replicas that reach each other must not wait for the rest."""
     names = [f"trainer-{i}" for i in range(4)]
     with etcd_on(machines, "etcd", tmp_path) as url:
         c = cluster(url, lease_ttl=2, min_replicas=1, timeout=6)
@@ -102,7 +104,7 @@ def test_of_two_sides_that_both_reach_etcd_one_commits(
 
 
 def ballot_waits(machines: Machines, host: str, peer: str) -> bool:
-    """Say whether something that a peer has sent lies unread on a machine; a keeper's words do not count."""
+    """Return True if a host has unread data from a peer, not counting keeper traffic."""
     ask = ("ss", "--tcp", "--numeric", "--no-header", "state", "established", "dst", machines.address(peer))
     table = subprocess.run(machines.command(host, *ask), capture_output=True, check=True)
     return any(int(line.split()[0]) > 0 for line in table.stdout.splitlines())

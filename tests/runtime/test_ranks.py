@@ -1,4 +1,4 @@
-"""Replica groups of several ranks: they live, vote, heal and die together."""
+"""Tests of replica groups with several ranks, which vote, recover and fail together."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ def start_group(c: Cluster, name: str, *args: object, inside: bool = False) -> l
 
 
 @pytest.mark.slow
-def test_a_rank_that_dies_takes_its_group_along_and_the_group_heals(
-    cluster: MakeCluster, etcd_url: str
-) -> None:
+def test_the_death_of_a_rank_stops_its_group_and_the_group_heals(cluster: MakeCluster, etcd_url: str) -> None:
     c = cluster(etcd_url)
     a, b = start_group(c, "trainer-0"), start_group(c, "trainer-1")
 
@@ -53,8 +51,8 @@ def test_a_rank_that_dies_takes_its_group_along_and_the_group_heals(
 
 
 @pytest.mark.slow
-def test_a_rank_whose_script_fails_takes_its_group_along(cluster: MakeCluster, etcd_url: str) -> None:
-    """It says goodbye although its sibling does not: neither the others nor the sibling may wait for more."""
+def test_a_script_error_on_one_rank_stops_its_group(cluster: MakeCluster, etcd_url: str) -> None:
+    """Only the failing rank reports its exit. Neither its sibling nor the peers may wait for more."""
     c = cluster(etcd_url)
     a, b = start_group(c, "trainer-0"), start_group(c, "trainer-1", inside=True)
     c.wait(lambda: all(len(g.commits(0.0, 2)) >= 5 for g in (*a, *b)), "commits", [*a, *b])
@@ -66,7 +64,7 @@ def test_a_rank_whose_script_fails_takes_its_group_along(cluster: MakeCluster, e
 
 @pytest.mark.slow
 def test_no_rank_begins_a_step_that_its_sibling_does_not_begin(cluster: MakeCluster, etcd_url: str) -> None:
-    """One would wait in the user's own collective for the other, who waits for it to want the next quorum."""
+    """Otherwise one rank would block in the user's collective while the other waits for a quorum."""
     c = cluster(etcd_url)
     a, b = (start_group(c, name, "--lag-ms", 150) for name in ("trainer-0", "trainer-1"))
     c.wait(lambda: all(len(g.commits(0.0, 2)) >= 3 for g in (*a, *b)), "commits", [*a, *b])
@@ -87,10 +85,10 @@ runpy.run_path({str(TRAINER)!r}, run_name="__main__")
 
 
 @pytest.mark.slow
-def test_the_ranks_of_a_group_give_a_step_up_together(cluster: MakeCluster, etcd_url: str) -> None:
-    """A quorum may come when the time to save the step is over for one, and not yet for the other.
+def test_the_ranks_of_a_group_abandon_a_step_together(cluster: MakeCluster, etcd_url: str) -> None:
+    """A quorum may form after the salvage deadline has passed on one rank, but not on the other.
 
-    The first would wait in the user's own collective, and the second for the first to enter the quorum.
+    The first rank would block in the user's collective, and the second would wait for it in the quorum.
     """
     c = cluster(etcd_url, min_replicas=2)
     c.train_with(ONE_IS_IMPATIENT)
@@ -104,8 +102,8 @@ def test_the_ranks_of_a_group_give_a_step_up_together(cluster: MakeCluster, etcd
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_rank_ends_with_its_group_whatever_it_waits_in(cluster: MakeCluster, etcd_url: str) -> None:
-    """In a collective of the group's own it would wait for the dead one for minutes."""
+def test_a_rank_exits_with_its_group_wherever_it_is_blocked(cluster: MakeCluster, etcd_url: str) -> None:
+    """A collective within the group would otherwise wait for the dead rank for minutes."""
     c = cluster(etcd_url)
     a, b = start_group(c, "trainer-0"), start_group(c, "trainer-1")
     c.wait(lambda: all(len(g.commits(0.0, 2)) >= 3 for g in (*a, *b)), "commits", [*a, *b])
@@ -129,8 +127,10 @@ with ftkit.Manager() as manager:
 
 
 @pytest.mark.slow
-def test_what_a_collective_says_of_a_dead_rank_is_not_told(cluster: MakeCluster, etcd_url: str) -> None:
-    """Each rank that is left would print some fifty lines of torch's, none of which names the reason."""
+def test_the_collective_error_caused_by_a_dead_rank_is_not_printed(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """Otherwise each surviving rank would print about fifty lines from torch that omit the cause."""
     c = cluster(etcd_url)
     c.train_with(LOSES_ITS_SIBLING)
     _, left = start_group(c, "trainer-0")

@@ -46,8 +46,8 @@ def test_another_model_is_refused_with_the_first_difference(cluster: MakeCluster
 
 
 @pytest.mark.slow
-def test_who_sends_gradients_in_another_way_is_refused(cluster: MakeCluster, etcd_url: str) -> None:
-    """No step would succeed, on any member, and nobody would know why."""
+def test_a_replica_that_sends_gradients_differently_is_refused(cluster: MakeCluster, etcd_url: str) -> None:
+    """Otherwise every step would fail on every replica without an explanation."""
     c = cluster(etcd_url)
     groups = c.start_all(2)
     words = last_words(c.start("trainer-2", "--quantize", "int8"))
@@ -57,8 +57,10 @@ def test_who_sends_gradients_in_another_way_is_refused(cluster: MakeCluster, etc
 
 
 @pytest.mark.slow
-def test_who_cannot_load_the_others_state_ends_at_once(cluster: MakeCluster, etcd_url: str) -> None:
-    """It would fail in the same way each time, and each time the others would wait for it."""
+def test_a_replica_that_cannot_load_the_received_state_exits_at_once(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """Every retry would fail in the same way, and the other replicas would wait for each retry."""
     c = cluster(etcd_url)
     groups = c.start_all(2)
     words = last_words(c.start("trainer-2", "--more-groups"))
@@ -79,7 +81,7 @@ def test_another_min_replicas_is_refused_by_name(cluster: MakeCluster, etcd_url:
 
 
 @pytest.mark.slow
-def test_an_etcd_that_is_not_there_is_named(cluster: MakeCluster) -> None:
+def test_an_unreachable_etcd_is_named_in_the_error(cluster: MakeCluster) -> None:
     c = cluster("http://127.0.0.1:9", timeout=4)
     words = last_words(c.start("trainer-0"))
     assert words["error"] == "EtcdUnavailable"
@@ -88,8 +90,8 @@ def test_an_etcd_that_is_not_there_is_named(cluster: MakeCluster) -> None:
 
 
 @pytest.mark.slow
-def test_sigterm_before_the_job_is_joined_ends_in_order(cluster: MakeCluster) -> None:
-    """A spot instance's notice may come while etcd is not there; its grace is shorter than `timeout`."""
+def test_sigterm_before_joining_exits_gracefully(cluster: MakeCluster) -> None:
+    """A preemption notice may arrive while etcd is down, with a grace period shorter than `timeout`."""
     c = cluster("http://127.0.0.1:9")
     group = c.start("trainer-0")
     c.wait(lambda: "127.0.0.1:9" in group.stderr(), "the keeper to say that there is no etcd", [group])
@@ -111,15 +113,15 @@ def test_settings_that_clash_are_refused_at_the_start(cluster: MakeCluster, etcd
 
 
 def held() -> tuple[set[str], set[threading.Thread], set[str]]:
-    """The child processes, threads and sockets of this process."""
+    """Return the child processes, threads and sockets of this process."""
     children = {c for file in Path("/proc/self/task").glob("*/children") for c in file.read_text().split()}
     files = [os.readlink(file) for file in Path("/proc/self/fd").iterdir() if file.is_symlink()]
     return children, set(threading.enumerate()), {file for file in files if file.startswith("socket:")}
 
 
 @pytest.mark.slow
-def test_a_manager_that_cannot_be_made_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """torchrun says that it serves a store, but not where; by then there are a keeper, threads, servers."""
+def test_a_failed_manager_constructor_leaks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torchrun announces a store without its address, which fails after the keeper and threads start."""
     monkeypatch.setenv("TORCHELASTIC_USE_AGENT_STORE", "True")
     monkeypatch.delenv("MASTER_ADDR", raising=False)
     group = {"group_rank": 0, "group_world_size": 2, "master_addr": "127.0.0.1", "master_port": 29500}

@@ -1,4 +1,4 @@
-"""Local training on real processes: what a member has learnt is never undone, lost or counted twice."""
+"""Local training in real processes: a replica's updates are never undone, lost or counted twice."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Make = Callable[..., Cluster]
 
 @pytest.fixture
 def local(cluster: Make) -> Make:
-    """A cluster of trainers that train locally."""
+    """Return a factory for clusters that run local training."""
 
     def make(etcd: str, **settings: object) -> Cluster:
         made = cluster(etcd, **settings)
@@ -35,24 +35,24 @@ def rounds(group: Group) -> list[dict]:
 
 
 def check_nothing_is_undone(group: Group) -> None:
-    """L1 and L2: each inner step adds one, and what is not in G yet is exactly what was not sent.
+    """Check that each inner step adds one, and that G lacks exactly the unsent steps (L1 and L2).
 
-    So an inner step that was undone, lost, or sent twice shows before or after the next one.
+    An inner step that was undone, lost or sent twice is therefore visible before or after the next step.
     """
-    learnt = 0.0  # in G, as far as this member's model knows
+    learnt = 0.0  # the value of G that this replica has merged
     sent = made = 0
     news: list[dict] = []
     for row in group.rows():
         if "begins" in row:
             learnt = row["value"]
-        elif row.get("fragment") == 0:  # the one of the parameter that is looked at
+        elif row.get("fragment") == 0:  # the fragment of the logged parameter
             news.append(row)
         elif "inner" in row:
             for step, values in (row["begun"], row["before"]), (row["step"], row["after"]):
                 while news and news[0]["round"] <= step:
                     learnt, sent = news[0]["value"], sent + news[0]["weight"]
                     news.pop(0)
-                # Weighted means are no whole numbers; one step is worth 1.
+                # Weighted means are not integers, so allow a tolerance well below 1, the value of one step.
                 own = values[0] - learnt
                 assert own == pytest.approx(made - sent, abs=0.1), f"{made} made, {sent} sent: {row}"
                 made += 1
@@ -60,7 +60,7 @@ def check_nothing_is_undone(group: Group) -> None:
 
 
 def check(cluster: Cluster, groups: list[Group] | None = None) -> None:
-    """L1 to L3 from the logs of all that ever ran, or of these."""
+    """Check invariants L1 to L3 in the logs of `groups`, or of all groups that ever ran."""
     seen: dict[int, tuple[str, str]] = {}
     for group in groups or cluster.groups:
         check_nothing_is_undone(group)
@@ -84,7 +84,7 @@ def wait_rounds(cluster: Cluster, groups: list[Group], more: int = 3) -> None:
 
 @pytest.mark.slow
 def test_each_sample_counts_once_though_members_are_killed(etcd_url: str, local: Make) -> None:
-    """What a dead member had not handed over is dealt to others; nobody's work is done again."""
+    """A dead replica's unsent samples are reassigned, and no survivor's work is repeated."""
     length = 15000
     cluster = local(etcd_url, min_replicas=2)
     options = ("--length", length, "--period-ms", 10)
@@ -114,7 +114,7 @@ def test_each_sample_counts_once_though_members_are_killed(etcd_url: str, local:
 def test_a_killed_member_costs_the_others_no_inner_step(
     etcd_url: str, local: Make, fragments: int, delay: object
 ) -> None:
-    """Wherever in a round, or between two, it strikes; and a new one is let in at once."""
+    """This holds for a kill at any point in or between rounds, and a new replica joins immediately."""
     cluster = local(etcd_url, min_replicas=2)
     options = ("--fragments", fragments, "--delay", delay)
     groups = [cluster.start(f"trainer-{i}", *options) for i in range(3)]
@@ -134,9 +134,9 @@ def test_a_killed_member_costs_the_others_no_inner_step(
 
 
 @pytest.mark.slow
-def test_who_is_asked_to_leave_hands_over_what_it_has_learnt(etcd_url: str, local: Make) -> None:
-    """At once, though the next round is hours away; and the others go on."""
-    cluster = local(etcd_url, progress_timeout=2)  # inner steps are progress
+def test_a_leaving_replica_sends_its_updates_first(etcd_url: str, local: Make) -> None:
+    """It does so immediately, although the next round is hours away, and the others continue."""
+    cluster = local(etcd_url, progress_timeout=2)  # inner steps count as progress
     options = ("--fragments", 2, "--sync-every", 10**6)
     groups = [cluster.start(f"trainer-{i}", *options) for i in range(3)]
     cluster.wait(
@@ -156,8 +156,8 @@ def test_who_is_asked_to_leave_hands_over_what_it_has_learnt(etcd_url: str, loca
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_frozen_member_holds_nobody_up_for_long_and_comes_back(etcd_url: str, local: Make) -> None:
-    """It takes what the others have agreed on meanwhile; its own last steps are dealt to them."""
+def test_a_frozen_replica_delays_the_others_only_briefly_and_rejoins(etcd_url: str, local: Make) -> None:
+    """It loads the current global parameters, and the samples of its last steps are reassigned."""
     cluster = local(etcd_url, freeze_grace=1)
     groups = [cluster.start(f"trainer-{i}") for i in range(3)]
     wait_rounds(cluster, groups)
@@ -168,13 +168,13 @@ def test_a_frozen_member_holds_nobody_up_for_long_and_comes_back(etcd_url: str, 
     frozen.signal(signal.SIGCONT)
     wait_rounds(cluster, [*groups, frozen])
     cluster.finish([*groups, frozen])
-    cluster.groups.remove(frozen)  # it has lost steps, as it must
+    cluster.groups.remove(frozen)  # it is expected to have lost steps
     check(cluster)
 
 
 @pytest.mark.slow
-def test_who_has_no_quorum_trains_on_for_one_interval(etcd_url: str, local: Make) -> None:
-    """With fewer than `min_replicas` left; then it waits, and nothing of it is lost."""
+def test_a_replica_without_a_quorum_trains_for_one_more_interval(etcd_url: str, local: Make) -> None:
+    """With fewer than `min_replicas` left, a replica then waits without losing any work."""
     cluster = local(etcd_url, min_replicas=2)
     groups = [cluster.start(f"trainer-{i}", "--sync-every", 50) for i in range(2)]
     wait_rounds(cluster, groups)
@@ -197,7 +197,7 @@ def test_who_has_no_quorum_trains_on_for_one_interval(etcd_url: str, local: Make
 @pytest.mark.parametrize("bug", ["undo", "twice"])
 @pytest.mark.slow
 def test_the_checks_see_a_bug(etcd_url: str, local: Make, bug: str) -> None:
-    """L1 and L2: a merge that undoes what was made meanwhile, and learning that is sent twice."""
+    """L1 and L2: the checks catch a merge that undoes overlapped steps, and updates sent twice."""
     cluster = local(etcd_url)
     group = cluster.start("trainer-0", "--delay", 2, "--rounds", 4, "--bug", bug)
     cluster.wait_end([group])
@@ -206,7 +206,7 @@ def test_the_checks_see_a_bug(etcd_url: str, local: Make, bug: str) -> None:
 
 
 def merges(group: Group) -> dict[int, int]:
-    """Return after which inner step each round came into the model of a rank."""
+    """Return the inner step after which a rank merged each round."""
     return {r["step"]: r["inner"] for r in reversed(group.steps())}
 
 
@@ -217,7 +217,7 @@ def merges(group: Group) -> dict[int, int]:
 def test_the_ranks_of_a_group_merge_in_one_inner_step(
     etcd_url: str, local: Make, fragments: int, delay: object
 ) -> None:
-    """Each holds a part of the model: the others' group dies in a round, comes back, and one leaves."""
+    """The model is sharded. The other group dies during a round and returns, and then one group leaves."""
     cluster = local(etcd_url)
     options = ("--shard", "--fragments", fragments, "--delay", delay)
     a, b = (cluster.start_ranks(name, *options) for name in ("trainer-0", "trainer-1"))
@@ -238,12 +238,12 @@ def test_the_ranks_of_a_group_merge_in_one_inner_step(
     cluster.wait(lambda: not b[0].alive, "the other rank to end, too")
     b = cluster.start_ranks("trainer-1", *options)
     wait([*a, *b], 2)
-    b[0].signal(signal.SIGTERM)  # one alone: the other hears of it
+    b[0].signal(signal.SIGTERM)  # signal only one rank, which informs the other
     cluster.wait(lambda: not any(g.alive for g in b), "their end", a)
     assert [g.process.returncode for g in b] == [0, 0], b[0].stderr() + b[1].stderr()
     wait(a, 1)
     cluster.finish(a)
     assert merges(a[0]) == merges(a[1])
     assert merges(b[0]) == merges(b[1])
-    for place in 0, 1:  # each rank agrees with that of its own place
+    for place in 0, 1:  # each rank matches the same rank of the other group
         check(cluster, [a[place], b[place]])

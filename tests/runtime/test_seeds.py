@@ -1,4 +1,4 @@
-"""What a script may ask a manager before its first step, and the seeds that are its own."""
+"""Tests of what a script can ask a manager before the first step, including per-replica seeds."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import ftkit
 from ftkit.errors import FtkitError
 
 
-def test_who_takes_part_is_no_guess_before_the_job_is_joined(etcd_url: str, job: str) -> None:
-    """All groups would be rank 0 then: each would write the checkpoint, and draw the same batches."""
+def test_participants_are_not_guessed_before_the_job_is_joined(etcd_url: str, job: str) -> None:
+    """Otherwise every group would be rank 0, write the checkpoint and draw the same batches."""
     with ftkit.Manager(etcd=etcd_url, job=job, replica_id="a", handle_sigterm=False) as manager:
         for ask in (manager.participating_rank, manager.num_participants, manager.members):
             with pytest.raises(FtkitError, match=r"call manager.join\(\) first"):
@@ -24,7 +24,7 @@ def test_who_takes_part_is_no_guess_before_the_job_is_joined(etcd_url: str, job:
         assert manager.members() == ("a",)
 
 
-def test_each_replica_draws_numbers_of_its_own_and_the_same_in_each_run(etcd_url: str, job: str) -> None:
+def test_each_replica_has_its_own_reproducible_seed(etcd_url: str, job: str) -> None:
     def drawn(name: str, base: int) -> tuple[float, ...]:
         with ftkit.Manager(etcd=etcd_url, job=job, replica_id=name, handle_sigterm=False) as manager:
             assert manager.seed(base) == torch.initial_seed()

@@ -1,4 +1,4 @@
-"""States that are hard to hand over: buffers of each replica's own, callbacks that need a whole group."""
+"""Tests of state that is hard to transfer: per-replica buffers, and callbacks that use collectives."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MakeCluster = Callable[..., Cluster]
 
 @pytest.mark.slow
 def test_the_buffers_of_batch_norm_come_whole_from_one_source(cluster: MakeCluster, etcd_url: str) -> None:
-    """Each replica's statistics are its own; a joiner must not get a mixture of two, nor fail over them."""
+    """Statistics differ between replicas, so a joiner must neither mix two sources nor fail on them."""
     c = cluster(etcd_url)
     words = ("--batch-norm", "--width", 60_000, "--period-ms", 100)
     sources = c.start_all(2, *words)
@@ -31,7 +31,7 @@ def test_the_buffers_of_batch_norm_come_whole_from_one_source(cluster: MakeClust
 
 @pytest.mark.slow
 def test_a_state_callback_may_use_a_collective_of_its_group(cluster: MakeCluster, etcd_url: str) -> None:
-    """All ranks of a group are in the callback at once, as source and as joiner; FSDP's state needs that."""
+    """All ranks of a group run the callback together, on the source and the joiner, as FSDP requires."""
     c = cluster(etcd_url)
     a = start_group(c, "trainer-0", "--shared-state")
     c.wait(lambda: all(len(g.commits(0.0, 1)) >= 5 for g in a), "the first group", a)
@@ -46,8 +46,8 @@ def test_a_state_callback_may_use_a_collective_of_its_group(cluster: MakeCluster
         assert all(hashes[0][v] == hashes[1][v] for v in same)
 
 
-def test_a_schedule_that_the_state_leaves_out_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
-    """A replica that comes back would begin it anew, and no longer hold the others' weights."""
+def test_a_scheduler_missing_from_the_state_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    """A restarted replica would restart the schedule, and its weights would diverge."""
     optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     for parts in ([optimizer, schedule], [optimizer]):

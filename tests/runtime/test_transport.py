@@ -1,4 +1,4 @@
-"""Real trainers whose live state travels by send and receive on the gradients' process group."""
+"""Tests of real trainers that transfer their live state over the gradients' process group."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.runtime.test_ranks import start_group
 
 MakeCluster = Callable[..., Cluster]
 WIDE = ("--width", 60_000, "--peers", "say")
-"""Its state, 9 MB, takes two messages."""
+"""Arguments for a model whose 9 MB of state take two messages."""
 
 
 def received(group: Group) -> int:
@@ -43,7 +43,7 @@ def test_a_replica_that_comes_back_receives_its_state_over_the_process_group(
 def test_a_bit_that_flips_on_the_way_is_noticed_after_the_first_step(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
-    """No checksum is made of what comes over the group: the vote compares it, and it heals again."""
+    """This transport has no checksum, so the vote detects the difference and the replica heals again."""
     c = cluster(etcd_url, transport="pg", digest_every=10**6)
     first = c.start("trainer-1", "--width", 60_000, "--peers", "flip")
     c.wait_together([first], 2)
@@ -57,11 +57,11 @@ def test_a_bit_that_flips_on_the_way_is_noticed_after_the_first_step(
 
 @pytest.mark.slow
 def test_a_source_that_dies_while_it_sends_costs_one_quorum(cluster: MakeCluster, etcd_url: str) -> None:
-    """The others give the quorum up at once, and the newcomer heals from who is left."""
+    """The others abort the quorum at once, and the joiner recovers from the remaining replicas."""
     c = cluster(etcd_url, transport="pg")
     other = c.start("trainer-1", *WIDE)
     c.wait_together([other], 2)
-    doomed = c.start("trainer-0", "--width", 60_000, "--peers", "die")  # the first to be asked
+    doomed = c.start("trainer-0", "--width", 60_000, "--peers", "die")  # the first source that is asked
     c.wait_together([doomed, other], 2)
     newcomer = c.start("trainer-2", *WIDE)
     c.wait_together([other, newcomer], 3, newcomer.started)
@@ -97,6 +97,6 @@ def test_each_rank_of_a_group_receives_its_part_over_its_own_process_group(
                 assert seen.setdefault(r["version"], r["hash"]) == r["hash"]
 
 
-def test_a_transport_that_there_is_not_is_refused_with_those_that_there_are() -> None:
+def test_an_unknown_transport_is_refused_with_a_list_of_the_valid_ones() -> None:
     with pytest.raises(ConfigError, match="transport=pigeon: must be http, or pg"):
         ftkit.Manager(transport="pigeon")

@@ -1,4 +1,4 @@
-"""A small trainer for the tests: prints one JSON line per step and per event, does what its arguments say."""
+"""A small test trainer, controlled by its arguments, that prints one JSON line per step and event."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def digest(*tensors: torch.Tensor) -> str:
 
 
 def flip(tensor: torch.Tensor) -> None:
-    """Flip a bit of a tensor's first number; the last one may be lost in the rounding of the next updates."""
+    """Flip a bit of a tensor's first element, but not the lowest bit, which rounding could erase."""
     tensor.detach().view(-1).view(torch.uint8)[0] ^= 64
 
 
 class PeerGroup(ftkit.ProcessGroupGloo):
-    """Says what comes from one member alone: the live state. `fate` is what happens when it sends some."""
+    """A process group that logs state transfers. `fate` is the fault to inject while it sends."""
 
     fate = ""
 
@@ -56,7 +56,7 @@ class PeerGroup(ftkit.ProcessGroupGloo):
 
 
 def run(train: Callable[[], None]) -> None:
-    """Train, and say what has ended that."""
+    """Train, and print why training ended."""
     try:
         train()
     except ftkit.FtkitError as error:
@@ -68,7 +68,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=10**9)
     parser.add_argument("--period-ms", type=float, default=10)
-    parser.add_argument("--width", type=int, default=80)  # so large that gradients take gloo's ring
+    parser.add_argument("--width", type=int, default=80)  # large enough for gradients to use gloo's ring
     parser.add_argument("--start-again", action="store_true", help="end with 75 if asked to leave")
     parser.add_argument("--until", default="", help="end when this file exists")
     parser.add_argument("--fail-at", type=int, default=-1, help="raise in the update of this step, once")
@@ -112,7 +112,7 @@ def main() -> None:
     model[0].bias.register_hook(die)
 
     def meet() -> None:
-        """All ranks of the group must come here together."""
+        """Run a barrier over all ranks of the group."""
         if args.shared_state:
             ranks = torch.ones(1)
             dist.all_reduce(ranks)
@@ -130,7 +130,7 @@ def main() -> None:
     pg = PeerGroup() if args.peers else None
     if pg is not None:
         pg.fate = args.peers
-        wire.is_local = lambda sock: False  # here memory would be read
+        wire.is_local = lambda sock: False  # otherwise the joiner would read the source's memory
     manager = ftkit.Manager(pg, load_state_dict=load, state_dict=save)
     if args.shared_state or args.lag_ms:
         dist.init_process_group("gloo")
@@ -214,4 +214,4 @@ if __name__ == "__main__":
     try:
         run(main)
     except ftkit.Left:
-        sys.exit(75 if "--start-again" in sys.argv else 0)  # as docs/preemptible.md has it
+        sys.exit(75 if "--start-again" in sys.argv else 0)  # as described in docs/preemptible.md

@@ -1,7 +1,7 @@
-"""The floors of the architecture, read from the source: imports go downwards only.
+"""Check the architecture's layers against the source: a module imports only from lower layers.
 
-What is on which floor is written here once (ARCHITECTURE.md shows the same picture). A test that fails names
-the file, the line and the import.
+This file defines the layer of each package (ARCHITECTURE.md shows the same table). A failing test names the
+file, the line and the import.
 """
 
 import ast
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 
-FLOORS = {
+LAYERS = {
     "ftkit.errors": 0,
     "ftkit.compat.lab": 8,
     "ftkit.compat": 0,
@@ -40,7 +40,7 @@ FLOORS = {
     "ftkit.lab": 8,
     "ftkit.cli": 9,
 }
-"""The floor of each unit. A unit may import itself and units of lower floors, never a neighbour."""
+"""The layer of each unit. A unit may import itself and lower layers, but no other unit of its layer."""
 
 NEIGHBOURS = {
     ("ftkit.core", "ftkit.errors"),
@@ -53,7 +53,7 @@ NEIGHBOURS = {
     ("ftkit.frameworks", "ftkit.data"),
     ("ftkit.transformers", "ftkit.accelerate"),
 }
-"""Imports between units of one floor that are wanted: one thing in several files, or a tool of the other."""
+"""The allowed imports within one layer: parts of one feature, or a unit and its helper."""
 
 ENVIRONMENT = {
     "ftkit.config.settings": "the one module that reads settings",
@@ -72,7 +72,7 @@ STDLIB = sys.stdlib_module_names
 
 
 class Import(NamedTuple):
-    """One imported module and where it is imported."""
+    """An imported module and the location of the import."""
 
     path: Path
     line: int
@@ -100,7 +100,7 @@ def module_name(path: Path) -> str:
 
 
 def unit_of(module: str) -> str | None:
-    return next((unit for unit in FLOORS if module == unit or module.startswith(unit + ".")), None)
+    return next((unit for unit in LAYERS if module == unit or module.startswith(unit + ".")), None)
 
 
 def imports_of(path: Path) -> Iterator[Import]:
@@ -133,8 +133,8 @@ def listed(wrong: list[Import]) -> str:
     return "\n".join(map(str, wrong))
 
 
-def test_every_module_has_a_floor():
-    """A new folder must be given its place, here and in ARCHITECTURE.md."""
+def test_every_module_has_a_layer():
+    """A new folder must be assigned a layer, here and in ARCHITECTURE.md."""
     homeless = [
         str(path.relative_to(ROOT))
         for path in sources("ftkit", "transport")
@@ -149,13 +149,13 @@ def test_imports_go_downwards_only():
         here, there = unit_of(module_name(found.path)), unit_of(found.module)
         if here is None or there is None or here == there or (here, there) in NEIGHBOURS:
             continue
-        if FLOORS[there] >= FLOORS[here]:
+        if LAYERS[there] >= LAYERS[here]:
             wrong.append(found)
     assert not wrong, listed(wrong)
 
 
 def test_inside_the_package_names_come_from_their_module():
-    """`from ftkit import Manager` would hide on which floor Manager is."""
+    """`from ftkit import Manager` would hide the layer that Manager belongs to."""
     wrong = [f for f in all_imports("ftkit") if f.module.startswith("ftkit.") and not is_module(f.module)]
     assert not wrong, listed(wrong)
 
@@ -166,7 +166,7 @@ def test_no_import_is_relative():
 
 
 def test_the_core_needs_nothing_but_msgspec():
-    """It must run, be simulated and be reasoned about with no clock, network or tensor library near."""
+    """The core must be easy to simulate and reason about, without a clock, network or tensor library."""
     paths = [*sources("ftkit/core"), ROOT / "ftkit/errors.py"]
     wrong = [
         found
@@ -185,7 +185,7 @@ def test_settings_need_nothing_but_the_core():
     assert not wrong, listed(wrong)
 
 
-def test_one_package_speaks_to_etcd():
+def test_only_one_package_imports_the_etcd_client():
     wrong = [
         found
         for found in all_imports("ftkit", "transport", "scripts")
@@ -196,9 +196,9 @@ def test_one_package_speaks_to_etcd():
 
 
 def test_no_trainer_talks_to_etcd():
-    """So that none has gRPC threads, and the lease does not depend on a trainer's GIL: its keeper does it."""
+    """Only the keeper does, so trainers have no gRPC threads and the lease is independent of their GIL."""
     trainer = [
-        unit for unit, floor in FLOORS.items() if floor <= 6 and unit not in {"ftkit.etcd", "ftkit.keeper"}
+        unit for unit, layer in LAYERS.items() if layer <= 6 and unit not in {"ftkit.etcd", "ftkit.keeper"}
     ]
     wrong = [
         found
@@ -208,20 +208,20 @@ def test_no_trainer_talks_to_etcd():
     assert not wrong, listed(wrong)
 
 
-def test_the_transport_knows_nothing_of_ftkit():
+def test_the_transport_does_not_import_ftkit():
     wrong = [found for found in all_imports("transport") if top(found.module) == "ftkit"]
     assert not wrong, listed(wrong)
 
 
-def test_a_joiner_knows_sources_a_source_no_joiner_and_a_state_neither():
+def test_transport_sources_do_not_import_joiners_and_state_imports_neither():
     for folder, unknown in {"state": ("source", "joiner"), "source": ("joiner",)}.items():
         prefixes = tuple(f"transport.{name}" for name in unknown)
         wrong = [found for found in all_imports(f"transport/{folder}") if found.module.startswith(prefixes)]
         assert not wrong, listed(wrong)
 
 
-def test_etcd_and_the_keeper_know_nothing_of_tensors():
-    """Of the transport the keeper takes how to connect, and nothing else."""
+def test_etcd_and_the_keeper_import_no_tensor_code():
+    """The keeper imports only the transport's connection code."""
     wrong = [
         found
         for found in all_imports("ftkit/etcd", "ftkit/keeper")
@@ -230,20 +230,20 @@ def test_etcd_and_the_keeper_know_nothing_of_tensors():
     assert not wrong, listed(wrong)
 
 
-def test_how_to_connect_needs_nothing_but_the_standard_library():
+def test_the_connection_code_needs_only_the_standard_library():
     wrong = [f for f in imports_of(ROOT / "transport/net.py") if top(f.module) not in STDLIB]
     assert not wrong, listed(wrong)
 
 
-def test_nothing_shipped_pickles():
-    """Unpickling what came over a wire runs the sender's code."""
+def test_no_shipped_module_uses_pickle():
+    """Unpickling data from the network would run the sender's code."""
     modules = {"pickle", "cloudpickle", "dill", "marshal", "shelve"}
     wrong = [f for f in all_imports("ftkit", "transport", "scripts") if top(f.module) in modules]
     assert not wrong, listed(wrong)
 
 
 def test_core_and_keeper_start_without_torch():
-    """A keeper must be there at once, and small; torch alone takes seconds and 200 MB."""
+    """A keeper must start quickly and stay small; importing torch takes seconds and 200 MB."""
     names = sorted(module_name(path) for path in sources("ftkit/core", "ftkit/etcd", "ftkit/keeper"))
     names = [name for name in names if not name.endswith("__main__")]
     code = (
@@ -257,7 +257,7 @@ def test_core_and_keeper_start_without_torch():
 
 
 def test_importing_ftkit_is_cheap():
-    """`ftkit status` answers at once because names are loaded when they are used."""
+    """`ftkit status` starts quickly because names are imported lazily."""
     code = "import sys, ftkit; sys.exit(bool({'torch', 'grpc', 'etcd3'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
@@ -274,7 +274,7 @@ def attribute_uses(path: Path, owner: str, names: set[str]) -> Iterator[str]:
 
 
 def test_one_module_reads_the_environment():
-    """A setting read elsewhere would escape the precedence, the checks and the table of settings."""
+    """A setting read elsewhere would bypass the precedence rules, validation and the settings table."""
     wrong = [
         use
         for path in sources("ftkit", "transport")
@@ -337,10 +337,10 @@ def test_only_its_owner_assigns_the_record_of_passes():
 
 
 def test_libraries_do_not_print():
-    """A library logs; only what a person started from a terminal prints."""
+    """Library code logs; only command-line programs print."""
     wrong = []
     for path in sources("ftkit", "transport"):
-        if FLOORS.get(unit_of(module_name(path)) or "", 0) >= 7:
+        if LAYERS.get(unit_of(module_name(path)) or "", 0) >= 7:
             continue
         for node in nodes_of(path):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "print":
@@ -349,7 +349,7 @@ def test_libraries_do_not_print():
 
 
 def test_the_check_itself_sees_imports(tmp_path):
-    """A check that finds nothing must be shown to be able to find something."""
+    """The other checks are meaningful only if the import scanner finds imports."""
     path = tmp_path / "x.py"
     path.write_text("def f():\n    from ftkit import manager\n    import grpc.aio\n    from . import y\n")
     found = [(i.line, i.module, i.level) for i in imports_of(path)]
