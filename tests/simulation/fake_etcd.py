@@ -1,4 +1,4 @@
-"""An etcd of the imagination: revisions, transactions, leases, and watches that lag.
+"""A simulated etcd with revisions, transactions, leases, and watches that lag.
 
 The watches of a keeper lag independently, so what one shows may be older than what another shows; inside
 one the order is kept. A request may be lost, its answer may be lost, it may be
@@ -272,7 +272,7 @@ class Stream:
             on_fresh()
 
     def relist(self) -> None:
-        """The watch broke and its place is lost: list anew, watch from there."""
+        """The watch broke and its place is lost: list again, watch from there."""
         self._refreshes += [entry for _, entry in self._queue if not isinstance(entry, ev.Event)]
         self._queue.clear()
         self._open = False

@@ -1,4 +1,4 @@
-"""Process groups of the imagination: barriers that complete only while all members are there to take part.
+"""Simulated process groups: barriers that complete only while all members are there to take part.
 
 A barrier that completes has completed for everybody; what each member gets to know of it, and when, is
 another matter.

@@ -1,4 +1,4 @@
-"""A keeper of the imagination: feeds what it hears to the real machine and carries out what it answers.
+"""A simulated keeper, which feeds events to the real state machine and carries out its effects.
 
 It is what the real keeper must be: one inbox, guarded writes, and a contact with etcd that counts only
 while the lease holds the keys.

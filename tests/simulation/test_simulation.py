@@ -1,4 +1,4 @@
-"""Whole jobs under faults, thousands of them: the invariants hold, and all is well in the end."""
+"""Simulate thousands of jobs under faults, and check that the invariants hold and each job recovers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ BLOCK = 250
 @pytest.mark.parametrize("block", [0, *(pytest.param(n, marks=pytest.mark.extended) for n in range(1, 8))])
 @pytest.mark.slow
 def test_no_schedule_breaks_an_invariant(block: int) -> None:
-    """I1 to I10, for whatever the dice say; `scripts/simulate.py` runs as many more as one likes."""
+    """Check I1 to I10 on random schedules. `scripts/simulate.py` runs any number of further schedules."""
     for seed in range(block * BLOCK, (block + 1) * BLOCK):
         outcome = run(draw_any(seed))
         assert not outcome.violation, f"python scripts/simulate.py --seed {seed}: {outcome.violation}"
@@ -57,9 +57,11 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         720004651,
     ],
 )
-def test_what_was_rare_stays_mended(seed: int) -> None:
-    """One in some thousand schedules broke an invariant: keepers replaced in a planned change or after a long
-    silence, who stood still and is left out, watches that are late for long.
+def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
+    """Replay rare schedules that once broke an invariant.
+
+    They cover keepers that are replaced in a planned change or after a long silence, replicas that are
+    excluded while suspended, and watches that lag for a long time.
     """
     assert not run(draw_any(seed)).violation
 
@@ -73,7 +75,7 @@ def test_what_was_rare_stays_mended(seed: int) -> None:
 )
 @pytest.mark.slow
 def test_no_special_schedule_breaks_an_invariant(draw, seeds: range) -> None:  # type: ignore[no-untyped-def]
-    """The stories behind I3, I7 and I8 are rare among random ones, so they are told more often here."""
+    """The scenarios behind I3, I7 and I8 are rare in random schedules, so they are drawn more often here."""
     for seed in seeds:
         outcome = run(draw(seed))
         assert not outcome.violation, f"{draw.__name__}({seed}): {outcome.violation}"
@@ -98,12 +100,12 @@ schedules = st.builds(
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @pytest.mark.slow
 def test_no_short_schedule_breaks_an_invariant(schedule: Schedule) -> None:
-    """Random seeds find more; hypothesis tells the shorter story."""
+    """Random seeds find more violations, but hypothesis shrinks them to shorter schedules."""
     outcome = run(schedule)
     assert not outcome.violation, outcome.violation
 
 
-def test_equal_seeds_tell_equal_stories() -> None:
+def test_equal_seeds_give_equal_traces() -> None:
     """A failing seed is worth something only if it fails again."""
     for seed in (5, 29, 77):
         first, second = (run(draw_any(seed), keep_story=True) for _ in range(2))
@@ -113,7 +115,7 @@ def test_equal_seeds_tell_equal_stories() -> None:
 
 @pytest.mark.parametrize("num", [1, 2, 3, 5])
 def test_without_faults_there_are_as_few_quorums_as_arrivals_and_no_step_fails(num: int) -> None:
-    """No livelock: nobody who is content asks for another quorum."""
+    """There is no livelock: a replica in a working quorum does not request another quorum."""
     for seed in range(10):
         outcome = run(Schedule(seed=seed, num_replicas=num))
         assert not outcome.violation
@@ -170,7 +172,7 @@ def test_a_member_without_word_from_etcd_stops_before_it_may_be_replaced() -> No
 def test_a_member_that_the_others_cannot_reach_does_not_hold_them_up(
     who: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """I6, while it lasts: etcd hears them all, so no lease runs out. Without its rule nobody commits."""
+    """I6: all replicas reach etcd, so no lease expires. Without this rule no replica would commit."""
 
     def commits_meanwhile() -> int:
         fault = Fault(3.0, "island", who, 30.0)
@@ -186,7 +188,7 @@ def test_a_member_that_the_others_cannot_reach_does_not_hold_them_up(
 
 
 @pytest.mark.slow
-def test_the_simulation_has_seen_what_it_is_for() -> None:
+def test_the_simulation_exercises_the_events_that_it_should_cover() -> None:
     """A simulation in which nothing happens proves nothing."""
     tales = [what for seed in range(250) for _, _, what in run(draw_any(seed), keep_story=True).story]
     for happening in (
@@ -208,8 +210,8 @@ def test_the_simulation_has_seen_what_it_is_for() -> None:
         assert any(happening in tale for tale in tales), happening
 
 
-def test_a_story_can_be_told() -> None:
-    """The story of a failing seed is for people."""
+def test_a_trace_can_be_printed() -> None:
+    """The trace of a failing seed must be readable."""
     outcome = run(draw_schedule(1), keep_story=True)
     assert "wants a quorum" in str(outcome)
     assert str(outcome).endswith("all is well")

@@ -1,4 +1,4 @@
-"""Trainers of the imagination: the ranks of replica groups, at work step by step.
+"""Simulated trainers: the ranks of replica groups, which train step by step.
 
 Each does what the real `Rank` says is next, and tells it how that went; only the work itself is made up. The
 model is a hash: each commit mixes in the members and the step, so that two states are equal only if the whole
