@@ -1,4 +1,4 @@
-"""A small job's log, written by hand, that the tests spoil in one place each."""
+"""A synthetic log of a small healthy job, which each test corrupts in one place."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def attempt(
     pid: int,
     committed: bool = True,
 ) -> list[Row]:
-    """The lines of one attempt at a step; `members` are letters."""
+    """Return the lines of one attempt at a step. Each letter of `members` is a replica."""
     more: Row = {"epoch": quorum_id, "step": step}
     version = f"{quorum_id}-{step}" if committed else f"{quorum_id}-{step - 1}"
     rows = [
@@ -58,7 +58,7 @@ def end(replica: str, at: float, version: str, position: int, *, pid: int) -> Ro
 
 
 def healthy() -> Files:
-    """Quorum 1: a and b; b is killed in step 3; quorum 2: a alone repeats it; quorum 3: b has healed."""
+    """Return a log in which b is killed in step 3, a repeats it in quorum 2, and b rejoins in quorum 3."""
     a: list[Row] = [row("start", 0.0, "a", 1, training=100)]
     b: list[Row] = [row("start", 0.0, "b", 2, training=100)]
     for step in (1, 2):
@@ -90,5 +90,5 @@ def history_of(files: Files) -> History:
 
 
 def find(files: Files, wanted: Callable[[Row], bool]) -> Row:
-    """Return the first line that is wanted, to be spoiled."""
+    """Return the first matching line, so that a test can modify it."""
     return next(r for rows in files.values() for r in rows if wanted(r))

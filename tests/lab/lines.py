@@ -1,4 +1,4 @@
-"""Write lines of journals by hand: what the tests of the pure parts are fed with."""
+"""Builders for synthetic journal lines, which are the input of the tests of pure functions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def step(
     committed: bool = True,
     pid: int = 1,
 ) -> Line:
-    """`members` are letters: "ab" are the replicas a and b."""
+    """Return a step line. Each letter of `members` is a replica, so "ab" means replicas a and b."""
     return Line(
         type="step",
         replica=replica,
@@ -78,5 +78,5 @@ def end(
 
 
 def together(letters: str, quorum_id: int, numbers: range, begin: float, pace: float = 0.1) -> list[Line]:
-    """Steps that replicas commit together, one every `pace` seconds, the first at `begin`."""
+    """Return steps that replicas commit together, one every `pace` seconds, starting at `begin`."""
     return [step(r, begin + pace * i, quorum_id, n, letters) for i, n in enumerate(numbers) for r in letters]

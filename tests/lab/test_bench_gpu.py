@@ -1,4 +1,4 @@
-"""`ftkit bench gpu` says when there is no GPU, and does on CPUs all that it does on GPUs."""
+"""`ftkit bench gpu` reports a missing GPU, and runs the same benchmark on CPUs as on GPUs."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ pytestmark = pytest.mark.usefixtures("fork_server")
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_without_a_gpu_it_says_so_and_ends_well(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_gpu_is_reported_with_exit_code_0(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "gpu"]) == 0
     assert "torch sees no GPU" in capsys.readouterr().out
     assert main(["bench", "gpu", "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert (told["gpus"], told["rows"]) == (0, [])
+    result = json.loads(capsys.readouterr().out)
+    assert (result["gpus"], result["rows"]) == (0, [])
 
 
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
@@ -31,12 +31,12 @@ def test_without_a_gpu_it_says_so_and_ends_well(capsys: pytest.CaptureFixture[st
 def test_whole_and_sharded_replicas_train_die_and_heal(
     device: str, model: str, name: str, ranks: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The command is the same on a machine with GPUs, so what runs here is what runs there."""
+    """The command is the same on a host with GPUs, so the CPU run covers the same benchmark code."""
     words = ["--device", device, "--model", model, "--state-mib", "4", "--steps", "5"]
     code = main(["bench", "gpu", *words, "--json"])
-    told = json.loads(capsys.readouterr().out)
-    assert code == 0, [row.get("error") for row in told["rows"]]
-    (row,) = told["rows"]
+    result = json.loads(capsys.readouterr().out)
+    assert code == 0, [row.get("error") for row in result["rows"]]
+    (row,) = result["rows"]
     assert row["model"] == name
-    assert row["healed_mib"] >= 4 / ranks, "each rank has its part"
+    assert row["healed_mib"] >= 4 / ranks, "each rank receives its shard"
     assert min(row["torch_ms"], row["step_ms"], row["pause_ms"], row["heal_gb_s"]) > 0

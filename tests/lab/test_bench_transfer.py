@@ -1,4 +1,4 @@
-"""`ftkit bench transfer` on a small state: the figures are there, and are those of one run."""
+"""`ftkit bench transfer` on a small state reports all metrics, and they are consistent with each other."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ pytestmark = pytest.mark.usefixtures("fork_server")
 
 
 @pytest.mark.slow
-def test_each_method_has_its_figures(capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_method_reports_its_metrics(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "transfer", "--json", "--sizes", "8", "--reps", "1"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    found = {row["method"]: row for row in told["results"]}
+    result = json.loads(capsys.readouterr().out)
+    found = {row["method"]: row for row in result["results"]}
     assert set(found) >= {*transfer.OURS}
-    for row in told["results"]:
+    for row in result["results"]:
         assert row["size_mib"] == 8
         assert row["gb_s"] > 0
         assert row["ratio_to_raw1"] > 0
         assert row["gb_s_min"] <= row["gb_s"] <= row["gb_s_max"]
         assert {"extra_memory_source", "extra_memory_receiver", "source_cpu_ratio"} <= set(row)
     assert found["raw1"]["ratio_to_raw1"] == 1.0
-    views, over_gloo, joiners = told["sent"]
+    views, over_gloo, joiners = result["sent"]
     assert views["sent_bytes"] <= 4_200_000
     assert over_gloo["sent_bytes"] <= 4_200_000
     assert 1.0 <= joiners["sent_sizes"] <= 1.3
@@ -37,7 +37,7 @@ def test_each_method_has_its_figures(capsys: pytest.CaptureFixture[str]) -> None
 def test_a_size_that_does_not_fit_is_skipped_with_a_note(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A benchmark that is killed for memory tells nothing."""
+    """A benchmark that runs out of memory and is killed would report nothing."""
     monkeypatch.setattr(transfer, "available_memory", lambda: 100 << 20)
     assert main(["bench", "transfer", "--sizes", "8"]) == 0
     assert "8 MiB skipped" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""What a run of faults is told as."""
+"""The text formatting of a chaos report."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.lab.job import healthy, history_of
 
 
 def result() -> ChaosReport:
-    """Ten seconds at two steps a second, but for two seconds of nothing after a kill in second 4."""
+    """Return a report of ten seconds at two steps per second, with a 2 s pause after a kill at 4 s."""
     fault = Fault(at=4.0, kind="kill", victim=1)
     return ChaosReport(
         ok=True,
@@ -31,13 +31,13 @@ def result() -> ChaosReport:
     )
 
 
-def test_as_text_a_pause_is_a_gap_above_its_fault() -> None:
+def test_the_bar_chart_shows_a_pause_as_a_gap_above_its_fault() -> None:
     _, bars, marks = as_bars(result()).splitlines()
     assert bars == "  ████  ████"
     assert marks.rstrip() == "      ^"
 
 
-def test_the_report_tells_cost_growth_and_goodput() -> None:
+def test_the_report_shows_pauses_growth_and_goodput() -> None:
     text = as_text(result())
     assert "2.00 s  kill <1>" in text
     assert "etcd database size: 20 KiB and then 40 KiB" in text

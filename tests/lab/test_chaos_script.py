@@ -1,4 +1,4 @@
-"""The script that breaks a real job, in a short form; `make chaos` is the long one."""
+"""Short runs of scripts/chaos.py on a real job. `make chaos` runs the long versions."""
 
 from __future__ import annotations
 
@@ -31,30 +31,30 @@ def chaos(*words: object, timeout_s: float = LONG_S) -> subprocess.CompletedProc
 @pytest.mark.timeout(180)
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_a_job_that_is_broken_on_purpose_loses_nothing(tmp_path: Path) -> None:
-    """A real etcd, real trainers, a kill between vote and update, and what costs no new process."""
+def test_a_job_loses_nothing_under_injected_faults(tmp_path: Path) -> None:
+    """Real trainers and etcd get a kill between vote and update, and faults that need no restart."""
     kinds = ["kill-in-update", "flip-bit", "net-reset", "revoke-all", "kill-keeper", "etcd-compact"]
     words = ("--groups", 2, "--count", 6, "--calm", 1.5, "--every", 0.5, "--max-pause", 60)
     done = chaos(*words, "--faults", ",".join(kinds), "--turmoil", 0.3, "--out", tmp_path, "--json")
     assert done.returncode == 0, done.stdout + done.stderr
-    told = json.loads(done.stdout)
-    assert told["ok"]
-    assert told["trouble"] == ""
-    assert sorted(s["fault"]["kind"] for s in told["strikes"]) == sorted(kinds)
+    report = json.loads(done.stdout)
+    assert report["ok"]
+    assert report["trouble"] == ""
+    assert sorted(s["fault"]["kind"] for s in report["strikes"]) == sorted(kinds)
     faults = [json.loads(line) for line in (tmp_path / "journal" / "chaos.jsonl").read_text().splitlines()]
     assert [f["phase"] for f in faults if f.get("phase")].count("update") == 1
     assert (tmp_path / "pace.svg").read_text().count("<title>") == 6
-    assert told["steps"] > 0
-    assert told["verdict"]["num_violations"] == 0
-    assert all(o["checked"] for o in told["verdict"]["outcomes"])
-    assert json.loads((tmp_path / "report.json").read_text()) == told
+    assert report["steps"] > 0
+    assert report["verdict"]["num_violations"] == 0
+    assert all(o["checked"] for o in report["verdict"]["outcomes"])
+    assert json.loads((tmp_path / "report.json").read_text()) == report
     again = chaos("--out", tmp_path)
     assert again.returncode == 2
     assert "another run" in again.stderr
 
 
 @pytest.mark.slow
-def test_a_plan_can_be_looked_at_first() -> None:
+def test_a_plan_can_be_printed_without_running_it() -> None:
     one, two = chaos("--plan", "--seed", 7), chaos("--plan", "--seed", 7)
     assert one.returncode == 0, one.stderr
     assert one.stdout == two.stdout
@@ -63,7 +63,7 @@ def test_a_plan_can_be_looked_at_first() -> None:
 
 
 @pytest.mark.slow
-def test_partitions_are_left_out_with_a_reason_where_there_can_be_none(
+def test_partitions_are_skipped_with_a_reason_without_network_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("etcd", "etcdctl"):
@@ -78,7 +78,7 @@ def test_partitions_are_left_out_with_a_reason_where_there_can_be_none(
     assert "part-data needs network namespaces" in refused.stderr
 
 
-def test_an_unknown_fault_is_one_line_and_exit_2() -> None:
+def test_an_unknown_fault_exits_with_code_2_and_no_traceback() -> None:
     done = chaos("--faults", "earthquake")
     assert done.returncode == 2
     assert "earthquake" in done.stderr

@@ -1,4 +1,4 @@
-"""The demo's claims: each check must be able to fail, or it says nothing."""
+"""The demo's claims. Each check must be able to fail, because otherwise it proves nothing."""
 
 import pytest
 
@@ -17,14 +17,14 @@ def same_bits(history: History) -> Claim:
     return proven("same bits", one_state_per_version(history, tellers=2))
 
 
-def test_equal_digests_at_equal_versions_are_the_same_bits() -> None:
+def test_equal_digests_at_equal_versions_pass() -> None:
     history = History([digest(r, v, v * 8) for v in ("1-10", "2-9") for r in AB])
     check = same_bits(history)
     assert check.ok
     assert "2-9" in check.detail, "the version is a pair: quorum 2 is newer"
 
 
-def test_one_different_digest_fails_and_names_who_had_what() -> None:
+def test_a_different_digest_fails_and_names_each_replica_with_its_digest() -> None:
     history = History([digest("a", "1-10", "aaaa"), digest("b", "1-10", "bbbb")])
     check = same_bits(history)
     assert not check.ok
@@ -32,18 +32,18 @@ def test_one_different_digest_fails_and_names_who_had_what() -> None:
     assert ", b bbbb (" in check.detail
 
 
-def test_nothing_compared_is_no_success() -> None:
+def test_the_check_fails_if_no_version_was_compared() -> None:
     assert not same_bits(History([digest("a", "1-10", "x"), digest("b", "1-20", "x")])).ok
 
 
-def test_a_gap_in_the_steps_is_seen() -> None:
+def test_a_gap_in_the_steps_is_detected() -> None:
     assert steps_rise_by_one(History(together("ab", 1, range(1, 4), 0.0))).ok
     assert not steps_rise_by_one(History([step("a", 0.0, 1, 1, "a"), step("a", 0.0, 1, 3, "a")])).ok
     assert not steps_rise_by_one(History()).ok
 
 
 def job(*, repeat: int | None = None, skip: bool = False, holes: tuple[tuple[int, int], ...] = ()) -> History:
-    """Two replicas, three steps of two samples each; in step 3 b dies and a commits it alone."""
+    """Return a history of two replicas and three steps, in which b dies and a commits step 3 alone."""
     order = Stream(100, seed=0).indices([(0, 12)])
     history = History([start("a", 0.0), start("b", 0.0)])
     for number in (1, 2, 3):
@@ -62,8 +62,8 @@ def job(*, repeat: int | None = None, skip: bool = False, holes: tuple[tuple[int
     return history
 
 
-def test_samples_of_a_step_are_those_of_the_members_that_committed_it() -> None:
-    """What the dead one drew was not trained on: it is a hole, to be handed out later."""
+def test_only_the_samples_of_members_that_committed_a_step_count() -> None:
+    """The samples that the dead replica drew were not trained on, and must be reassigned later."""
     check = samples_once(job(holes=((10, 12),)))
     assert check.ok, check.violations
     assert check.looked_at == "10 uses of 100 samples"
@@ -78,7 +78,7 @@ def test_samples_of_a_step_are_those_of_the_members_that_committed_it() -> None:
         (History([start("a", 0.0)]), "no samples are logged"),
     ],
 )
-def test_a_sample_lost_or_used_twice_is_seen(history: History, words: str) -> None:
+def test_a_lost_or_duplicated_sample_is_detected(history: History, words: str) -> None:
     check = samples_once(history)
     assert not check.ok
     assert words in " ".join((check.looked_at, *(v.text for v in check.violations)))
@@ -95,7 +95,7 @@ def test_a_step_repeated_in_a_later_quorum_counts_with_its_last_draw() -> None:
     assert samples_once(history).ok
 
 
-def test_a_fault_that_was_not_survived_fails() -> None:
+def test_the_claim_fails_if_the_job_did_not_recover_from_a_fault() -> None:
     history = History([*together("ab", 1, range(1, 4), 0.0), *together("a", 2, range(4, 6), 1.0)])
     fault = Incident(kind="SIGKILL", victim="b", at=0.25, epoch=1)
     check = recovered([measure(history, fault)])

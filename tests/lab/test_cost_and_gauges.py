@@ -1,4 +1,4 @@
-"""What a fault cost, and what must stay flat."""
+"""The attribution of pauses to faults, and the detection of resource leaks."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def pause(replica: str, since: float, until: float) -> Pause:
     return Pause(seconds=until - since, replica=replica, since=since, until=until, line=Line(type="step"))
 
 
-def test_a_pause_belongs_to_the_fault_that_began_it() -> None:
+def test_a_pause_is_attributed_to_the_fault_that_started_it() -> None:
     strikes = [(1.0, "a"), (5.0, "b")]
     pauses = [
         pause("b", 0.0, 0.5),  # before all faults
         pause("b", 0.9, 3.0),
-        pause("a", 0.9, 9.0),  # the victim's own
-        pause("c", 4.0, 8.0),  # the second fault struck in the middle of it
-        pause("b", 5.5, 9.5),  # the victim's own again
+        pause("a", 0.9, 9.0),  # the victim's own pause does not count
+        pause("c", 4.0, 8.0),  # the second fault occurs during this pause
+        pause("b", 5.5, 9.5),  # the second victim's own pause does not count
         pause("c", 8.0, 8.25),
     ]
     assert longest_pauses(pauses, strikes) == [3.0 - 0.9, 4.0]
@@ -31,7 +31,7 @@ def test_a_pause_belongs_to_the_fault_that_began_it() -> None:
     assert longest_pauses(pauses, []) == []
 
 
-def test_a_leak_of_descriptors_and_threads_is_seen() -> None:
+def test_growth_in_descriptors_and_threads_is_measured() -> None:
     gauges = Gauges(settle_s=0.0)
     pid = os.getpid()
     gauges.look("me", pid, 0.0)
@@ -55,7 +55,7 @@ def test_a_leak_of_descriptors_and_threads_is_seen() -> None:
     assert leaks([growth], [1000, 2000]) == []
 
 
-def test_what_does_not_stay_flat_is_named() -> None:
+def test_each_resource_that_exceeds_its_growth_limit_is_reported() -> None:
     small = Growth(name="trainer-0", pid=7, seconds=60.0, descriptors=2, threads=1, rss_kib=500)
     assert leaks([small], []) == []
     [fds] = leaks([small, msgspec.structs.replace(small, descriptors=21)], [0, 8_000_000])
@@ -63,5 +63,5 @@ def test_what_does_not_stay_flat_is_named() -> None:
     assert len(leaks([msgspec.structs.replace(small, threads=11, rss_kib=10**6)], [0, 9_000_000])) == 3
 
 
-def test_what_is_gone_has_no_reading() -> None:
+def test_a_missing_process_has_no_reading() -> None:
     assert not read(2**22 + 1)

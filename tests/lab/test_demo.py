@@ -1,4 +1,4 @@
-"""`ftkit demo` itself, short: real processes, a real SIGKILL, a real SIGSTOP, and its own checks."""
+"""Short runs of `ftkit demo`, with real processes, a real SIGKILL, a real SIGSTOP and its own checks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def demo(tmp_path: Path) -> Iterator[Demo]:
 
 
 def processes_of(folder: Path) -> list[int]:
-    """Return the processes whose command line names the folder: trainers and launches of this demo."""
+    """Return the processes whose command line names the folder: this demo's trainers and launchers."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -50,8 +50,8 @@ def processes_of(folder: Path) -> list[int]:
 
 
 @pytest.mark.slow
-def test_the_demo_kills_and_freezes_and_all_that_it_claims_holds(demo: Demo, tmp_path: Path) -> None:
-    """The promise of the whole project on one page; each figure is there and none is absurd."""
+def test_the_demo_kills_and_freezes_groups_and_all_its_checks_pass(demo: Demo, tmp_path: Path) -> None:
+    """The demo exercises the project's main guarantees. Every metric must be present and plausible."""
     out = tmp_path / "out"
     run: Running = demo("--json", "--seconds", 4, "--seed", 1, "--out", out)
     code = run.wait(LONG_S)
@@ -91,17 +91,15 @@ def test_a_group_of_two_ranks_with_a_sharded_model_is_frozen_once(demo: Demo, tm
     ("words", "reason"), [(("--groups", 1), "one group has to survive"), (("--seconds", 0), "above 0")]
 )
 @pytest.mark.slow
-def test_a_demo_that_could_show_nothing_is_refused(
-    demo: Demo, words: tuple[object, ...], reason: str
-) -> None:
+def test_invalid_demo_arguments_are_rejected(demo: Demo, words: tuple[object, ...], reason: str) -> None:
     run: Running = demo(*words)
     assert run.wait() == 2
     assert reason in run.text
 
 
 @pytest.mark.slow
-def test_an_interrupt_leaves_nothing_behind(demo: Demo, tmp_path: Path) -> None:
-    """A demo is watched by a person who may have seen enough at any time."""
+def test_an_interrupt_leaves_no_process_running(demo: Demo, tmp_path: Path) -> None:
+    """A person who watches the demo may press Ctrl-C at any time."""
     out = tmp_path / "out"
     run: Running = demo("--out", out)
     journals = out / "journal"
@@ -112,8 +110,8 @@ def test_an_interrupt_leaves_nothing_behind(demo: Demo, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_launch_that_fails_is_told_with_its_last_words(demo: Demo, tmp_path: Path) -> None:
-    """Whoever tries this first has the most that can be wrong; a bare exit code would not help."""
+def test_a_failed_launch_is_reported_with_the_end_of_its_output(demo: Demo, tmp_path: Path) -> None:
+    """A first-time user is the most likely to have a broken setup, and a bare exit code would not help."""
     script = tmp_path / "train_lm.py"
     script.write_text("raise SystemExit('no such thing as a free launch')\n")
     broken = demo("--json", "--script", script, "--out", tmp_path / "out")
@@ -124,7 +122,7 @@ def test_a_launch_that_fails_is_told_with_its_last_words(demo: Demo, tmp_path: P
 
 
 @pytest.mark.long
-def test_local_training_is_killed_in_a_round_and_shown_beside_data_parallel(
+def test_local_training_survives_a_kill_and_is_compared_with_data_parallel(
     demo: Demo, tmp_path: Path
 ) -> None:
     run: Running = demo("--json", "--local", "--no-freeze", "--seconds", 20, "--out", tmp_path / "out")

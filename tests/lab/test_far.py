@@ -1,4 +1,4 @@
-"""A network between far machines is as slow as it is told to be, and `ftkit bench local --link` uses it."""
+"""The simulated network has the configured latency and bandwidth, and `ftkit bench local --link` uses it."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ with socket.create_connection((sys.argv[1], 7000)) as one:
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing())
 
 
-def test_a_far_machine_answers_late_and_takes_little() -> None:
-    """Two ways there and back before the greeting is here, and then two megabytes."""
+def test_a_slow_link_adds_latency_and_limits_bandwidth() -> None:
+    """The greeting arrives after two round trips, and then two megabytes are sent."""
     with Machines(("a", "b"), bytes_per_s=2e6, delay_s=0.1) as machines:
         words = (sys.executable, "-c", RECEIVE, machines.address("a"))
         with subprocess.Popen(machines.command("a", *words), stdout=subprocess.PIPE) as receiver:
@@ -54,7 +54,7 @@ def test_a_far_machine_answers_late_and_takes_little() -> None:
 def test_local_training_beats_data_parallel_over_a_slow_link(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["--link", "100mbit", "--delay", "20ms", "--sync-every", "10", "--steps", "40", "--json"]
     assert main(["bench", "local", "--quantize", "int8", *words]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert (told["link_mbit"], told["delay_ms"]) == (100.0, 20.0)
-    assert told["times_ddp"] > 3
-    assert told["loss_over_ddp"] < 1.2
+    result = json.loads(capsys.readouterr().out)
+    assert (result["link_mbit"], result["delay_ms"]) == (100.0, 20.0)
+    assert result["times_ddp"] > 3
+    assert result["loss_over_ddp"] < 1.2

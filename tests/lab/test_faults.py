@@ -1,4 +1,4 @@
-"""The plan of faults: a bad night can be replayed only if the seed alone decides."""
+"""The fault plan. A failed run can be replayed only if the seed fully determines the plan."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ftkit.lab.faults.kinds import ALL, DEFAULT, TABLE, TAKES_TWO
 
 
 @given(seed=st.integers(0, 2**32), groups=st.integers(1, 8), every=st.floats(0.5, 20.0))
-def test_the_seed_alone_decides(seed: int, groups: int, every: float) -> None:
+def test_the_seed_fully_determines_the_plan(seed: int, groups: int, every: float) -> None:
     one = plan(seed, seconds=100.0, groups=groups, every_s=every)
     assert one == plan(seed, seconds=100.0, groups=groups, every_s=every)
     assert [f.at for f in one] == sorted(f.at for f in one)
@@ -26,12 +26,12 @@ def test_the_seed_alone_decides(seed: int, groups: int, every: float) -> None:
 
 
 def test_a_longer_run_begins_like_a_shorter_one() -> None:
-    """So that a fault found in a soak can be met again in a shorter run."""
+    """This lets a shorter run reproduce a failure that a soak test found."""
     short, long = plan(3, seconds=60.0), plan(3, seconds=600.0)
     assert long[: len(short)] == short
 
 
-def test_each_kind_comes_before_any_comes_again() -> None:
+def test_every_kind_occurs_before_any_kind_repeats() -> None:
     faults = plan(5, seconds=1000.0)
     assert sorted(f.kind for f in faults[: len(DEFAULT)]) == sorted(DEFAULT)
     assert {f.kind for f in plan(5, seconds=1000.0, kinds=ALL)} == set(ALL)

@@ -1,4 +1,4 @@
-"""Faults inside of a trainer: the phase that was asked for, once, and written down before it strikes."""
+"""A fault inside a trainer is injected once, in the requested phase, and is logged before it takes effect."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ for step in range(int(sys.argv[1])):
 
 
 def run(folder: Path, order: Order | None) -> tuple[int, list[str], list[dict]]:
-    """Run the script with an order that waits; return its exit code, its lines and the noted faults."""
+    """Run the script with a pending order. Return its exit code, output lines and logged faults."""
     script, journal, orders = folder / "train.py", folder / "chaos.jsonl", folder / "orders"
     script.write_text(SCRIPT)
     orders.mkdir()
@@ -60,16 +60,16 @@ def run(folder: Path, order: Order | None) -> tuple[int, list[str], list[dict]]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_a_kill_strikes_in_its_phase_and_is_noted_before(tmp_path: Path) -> None:
+def test_a_kill_is_logged_and_then_injected_in_its_phase(tmp_path: Path) -> None:
     code, lines, [row] = run(tmp_path, Order(act="kill", phase="update"))
     assert code == -signal.SIGKILL
     assert len(lines) < 2000
-    assert all("__main__ True" in line for line in lines), "the script is run as it would be without us"
+    assert all("__main__ True" in line for line in lines), "the script runs as it would without the injector"
     assert (row["type"], row["kind"], row["phase"], row["replica"]) == ("fault", "SIGKILL", "update", "a")
 
 
 class Model:
-    """A model of one parameter with the saboteur's hooks on it."""
+    """A model with one parameter and the fault injector's hooks."""
 
     def __init__(self, folder: Path) -> None:
         self.orders = Orders(folder)
@@ -82,7 +82,7 @@ class Model:
         self.optimizer.register_step_post_hook(self.saboteur._updated)
 
     def step(self, act: str, phase: str, **more: float) -> torch.Tensor:
-        """Give an order, and make a step; return the gradient."""
+        """Write an order, run one step, and return the gradient."""
         self.orders.give("a", Order(act=act, phase=phase, **more))
         self.module.zero_grad()
         self.module(torch.ones(1, 2)).sum().backward()
@@ -97,7 +97,7 @@ def model(tmp_path: Path) -> Model:
     return Model(tmp_path)
 
 
-def test_gradients_and_weights_are_spoilt_as_ordered(model: Model, tmp_path: Path) -> None:
+def test_gradients_and_weights_are_corrupted_as_ordered(model: Model, tmp_path: Path) -> None:
     assert model.step("nan", "backward").isnan().tolist() == [[True, False]]
     assert model.step("flip-bit", "backward", chance=1.0).tolist() == [[1.5, 1.0]]
     before = torch.zeros_like(model.module.weight)
@@ -110,10 +110,10 @@ def test_gradients_and_weights_are_spoilt_as_ordered(model: Model, tmp_path: Pat
 
 
 @pytest.mark.parametrize("phase", ["forward", "update"])
-def test_an_exception_comes_from_the_users_code(model: Model, phase: str) -> None:
+def test_an_injected_exception_is_raised_in_the_users_code(model: Model, phase: str) -> None:
     with pytest.raises(Injected, match=phase):
         model.step("raise", phase)
-    assert not model.orders.waiting(), "once"
+    assert not model.orders.waiting(), "the order is consumed"
 
 
 def test_one_bit_is_flipped_and_flipped_back() -> None:
@@ -125,7 +125,7 @@ def test_one_bit_is_flipped_and_flipped_back() -> None:
     assert tensor.tolist() == [1.0, 2.0]
 
 
-def test_every_kind_with_a_phase_gives_an_order_that_can_be_carried_out(tmp_path: Path) -> None:
+def test_every_kind_with_a_phase_produces_a_valid_order(tmp_path: Path) -> None:
     kinds = [name for name, kind in TABLE.items() if kind.phase]
     orders = Orders(tmp_path)
     seen = set()

@@ -1,4 +1,4 @@
-"""A job that somebody else runs: only its own processes are struck, and what lasts is taken back."""
+"""Faults in an external job hit only that job's processes, and lasting faults are undone."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def etcd(etcd_url: str) -> Iterator[Etcd]:
 
 @pytest.fixture
 def sleeper() -> Iterator[Callable[..., int]]:
-    """Start processes that wait, with some variables; return their pids."""
+    """Provide a function that starts a sleeping process with given variables and returns its pid."""
     made: list[subprocess.Popen[bytes]] = []
 
     def start(**variables: str) -> int:
@@ -53,7 +53,7 @@ def put(etcd: Etcd, job: str, name: str, pid: int, *, host: str = "", incarnatio
     etcd.put(f"/ftkit/{job}/members/{name}", msgspec.json.encode(record))
 
 
-def test_who_cannot_be_proven_to_be_a_member_is_left_alone(
+def test_a_process_that_cannot_be_verified_as_a_member_is_not_signalled(
     etcd: Etcd, job: str, sleeper: Callable[..., int]
 ) -> None:
     put(etcd, job, "elsewhere", os.getpid(), host="another-host")
@@ -74,7 +74,7 @@ def test_who_cannot_be_proven_to_be_a_member_is_left_alone(
     faults = [Fault(at=0.0, kind="freeze-trainer", victim=i, lasting=600.0, calm=False) for i in range(6)]
     for fault in faults:
         live.look()
-        assert not live.ready_for(fault), "nobody else would go on training"
+        assert not live.ready_for(fault), "no other member would keep training"
         live.strike(fault)
     for member in look(etcd, job).members:
         if member.replica_id not in ("elsewhere", "gone"):
@@ -85,10 +85,10 @@ def test_who_cannot_be_proven_to_be_a_member_is_left_alone(
         live.strike(Fault(at=0.0, kind="etcd-wipe"))
 
 
-def test_the_last_one_that_holds_the_state_is_spared(
+def test_the_last_member_that_holds_the_state_is_spared(
     etcd: Etcd, job: str, sleeper: Callable[..., int]
 ) -> None:
-    """A newcomer is in the quorum while it still heals; only its first commit says that it has the state."""
+    """A joining replica is in the quorum while it heals. Only its first commit proves it has the state."""
     for name in ("a", "b"):
         put(etcd, job, name, sleeper(FTKIT_REPLICA_ID=name), incarnation=name)
     seats = (Seat("a", "a", Version(3, 40)), Seat("b", "b", Version(0, 0)))
@@ -104,7 +104,7 @@ def test_the_last_one_that_holds_the_state_is_spared(
         assert live.ready_for(kills[0]) is both
 
 
-def test_a_plan_can_be_looked_at_and_touches_nobody(
+def test_a_dry_run_prints_the_plan_and_signals_no_process(
     etcd: Etcd, etcd_url: str, job: str, sleeper: Callable[..., int], capsys: pytest.CaptureFixture[str]
 ) -> None:
     pid = sleeper(FTKIT_REPLICA_ID="a")
@@ -112,9 +112,9 @@ def test_a_plan_can_be_looked_at_and_touches_nobody(
     put(etcd, job, "b", pid, host="another-host")
     where = ["--etcd", etcd_url, "--job", job, "--seed", "7"]
     assert main(["chaos", *where, "--dry-run", "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert [m["replica_id"] for m in told["members"] if not m["why_not"]] == ["a"]
-    assert len(told["faults"]) == told["skipped"] > 0
+    report = json.loads(capsys.readouterr().out)
+    assert [m["replica_id"] for m in report["members"] if not m["why_not"]] == ["a"]
+    assert len(report["faults"]) == report["skipped"] > 0
     assert main(["chaos", *where, "--dry-run"]) == 0
     assert "b: another-host" in capsys.readouterr().out
     assert process_state(pid) == "S"
@@ -127,10 +127,10 @@ def test_a_plan_can_be_looked_at_and_touches_nobody(
 @pytest.mark.timeout(240)
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-def test_a_users_job_is_broken_with_the_fixtures(
+def test_the_fixtures_inject_faults_into_a_users_job(
     chaos_job: Callable[..., LaunchedJob], tmp_path: Path
 ) -> None:
-    """Some faults that need no new process, then a kill; who is frozen goes on, who is killed comes back."""
+    """After faults that need no restart and then a kill, frozen groups resume and the killed one rejoins."""
     job = chaos_job(TRAINER, "--period-ms", 20, groups=2, lease_ttl=2)
     names = ("trainer-0", "trainer-1")
     quorum_id = job.wait_training(*names)

@@ -1,4 +1,4 @@
-"""A job that ends and is resumed, with one history over all its lives, as `scripts/lives.py` does it."""
+"""`scripts/lives.py` repeatedly kills and resumes a job, and its combined history must be consistent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "lives.py"
 
 
 def live(folder: Path, rounds: int, timeout_s: float) -> None:
-    """Let a job end so many times; no promise may be broken."""
+    """Kill and resume a job `rounds` times, and assert that no guarantee is violated."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
     words = [
         sys.executable,
@@ -35,12 +35,12 @@ def live(folder: Path, rounds: int, timeout_s: float) -> None:
 @pytest.mark.timeout(240)  # eight trainers import torch, on a machine that may be busy
 @pytest.mark.slow
 @pytest.mark.extended
-def test_a_job_keeps_its_promises_over_all_its_lives(tmp_path: Path) -> None:
-    """Killed and resumed, in the same and in an emptied etcd, while a member of the life before thaws."""
+def test_a_job_keeps_its_guarantees_across_restarts(tmp_path: Path) -> None:
+    """The job resumes on the same and on a wiped etcd, while frozen members of the previous run wake up."""
     live(tmp_path, 3, 230.0)
 
 
 @pytest.mark.timeout(3600)
 @pytest.mark.long
-def test_a_hundred_lives(tmp_path: Path) -> None:
+def test_a_job_keeps_its_guarantees_across_a_hundred_restarts(tmp_path: Path) -> None:
     live(tmp_path, 100, 3590.0)

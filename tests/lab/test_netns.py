@@ -1,4 +1,4 @@
-"""Machines in namespaces: they reach each other until their network is parted, and again when it is whole."""
+"""Simulated hosts reach each other until their network is partitioned, and again once it is repaired."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def ask(machines: Machines, host: str, address: str, timeout_s: float) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.strip()
 
 
-def test_a_parted_network_loses_packets_in_silence(machines: Machines) -> None:
+def test_a_partition_drops_packets_silently(machines: Machines) -> None:
     address = machines.address("a")
     command = machines.command("a", sys.executable, "-c", ECHO, address)
     with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
@@ -75,14 +75,14 @@ def test_partitions_may_overlap_and_end_in_any_order(machines: Machines) -> None
             halves = machines.cut(["b", "c"], ["home", "a"])
             assert reaches() == [False, False]
             halves()
-            assert reaches() == [False, True], "b is alone still"
+            assert reaches() == [False, True], "b is still isolated"
             alone()
             assert reaches() == [True, True]
         finally:
             server.kill()
 
 
-TELL = """
+SEND = """
 import socket, sys, time
 from transport import net
 with socket.create_connection((sys.argv[1], 7000), timeout=20) as sock:
@@ -99,8 +99,11 @@ with socket.create_connection((sys.argv[1], 7000), timeout=20) as sock:
 
 
 @pytest.mark.slow
-def test_who_sends_to_a_lost_machine_finds_out_in_time(machines: Machines) -> None:
-    """Keep-alives do not tell while something sent waits for an answer: those of a keeper to its ranks."""
+def test_a_sender_detects_a_lost_host_in_time(machines: Machines) -> None:
+    """TCP keep-alives do not detect a lost host while sent data is unacknowledged.
+
+    That is the case for the heartbeats that a keeper sends to its ranks.
+    """
     listen = ECHO.replace(
         'one.sendall(b"hello")', 'one.sendall(b"hello"); one.recv(9999, socket.MSG_WAITALL)'
     )
@@ -109,14 +112,14 @@ def test_who_sends_to_a_lost_machine_finds_out_in_time(machines: Machines) -> No
         try:
             assert server.stdout is not None
             assert server.stdout.readline() == b"ready\n"
-            words = machines.command("b", sys.executable, "-c", TELL, machines.address("a"))
-            with subprocess.Popen(words, stdout=subprocess.PIPE) as teller:
-                assert teller.stdout is not None
-                assert teller.stdout.readline() == b"connected\n"
+            words = machines.command("b", sys.executable, "-c", SEND, machines.address("a"))
+            with subprocess.Popen(words, stdout=subprocess.PIPE) as sender:
+                assert sender.stdout is not None
+                assert sender.stdout.readline() == b"connected\n"
                 machines.part(("b", "c"), ("a",))
                 try:
-                    assert teller.communicate(timeout=30)[0] in (b"TimeoutError\n", b"OSError\n")
+                    assert sender.communicate(timeout=30)[0] in (b"TimeoutError\n", b"OSError\n")
                 finally:
-                    teller.kill()
+                    sender.kill()
         finally:
             server.kill()

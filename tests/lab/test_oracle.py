@@ -1,4 +1,4 @@
-"""The oracle: each promise, with a log that breaks it and must be caught."""
+"""The history checker must catch a violation of each guarantee in a deliberately corrupted log."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def drawn(replica: str, number: int) -> Callable[[Row], bool]:
     return lambda r: (r["type"], r["replica"], r.get("step")) == ("draw", replica, number)
 
 
-def test_a_job_that_lost_a_member_and_healed_it_keeps_all_promises() -> None:
+def test_a_job_that_lost_and_healed_a_member_passes_all_checks() -> None:
     verdict = judge(history_of(healthy()), strict=True, max_pause_s=2.0)
     assert verdict.ok, as_text(verdict)
     assert (verdict.steps, verdict.processes, verdict.replicas) == (4, 3, ("a", "b"))
@@ -65,7 +65,7 @@ def a_step_repeated(files: Files) -> None:
 
 
 def a_heal_forgotten(files: Files) -> None:
-    """b goes on as if it had the state of step 1, and nobody is at step 2."""
+    """Make b heal to step 1, so that its next commit skips steps."""
     find(files, lambda r: r.get("kind") == "healed")["step"] = 1
 
 
@@ -100,7 +100,7 @@ def a_commit_of_a_stranger(files: Files) -> None:
 
 
 def split_brain(files: Files) -> None:
-    """b was cut off, not killed, and goes on in quorum 1 while a commits in quorum 2."""
+    """Make b, partitioned instead of killed, continue in quorum 1 while a commits in quorum 2."""
     rows = files["b.0.jsonl"]
     at = next(i for i, r in enumerate(rows) if r["pid"] == 3)
     for number in (3, 4):
@@ -135,7 +135,7 @@ def a_long_wait(files: Files) -> None:
 
 
 def a_lonely_commit(files: Files) -> None:
-    """Wanted are two members at least; a commits step 3 alone."""
+    """Leave the log unchanged: a commits step 3 alone, and the test requires at least two members."""
 
 
 SEEDED = [
@@ -177,12 +177,12 @@ SEEDED = [
 ]
 
 
-@pytest.mark.parametrize(("spoil", "check", "words"), SEEDED, ids=lambda x: getattr(x, "__name__", None))
-def test_a_broken_promise_is_caught(spoil: Callable[[Files], None], check: str, words: str) -> None:
-    """A check that never fires is worth nothing."""
+@pytest.mark.parametrize(("corrupt", "check", "words"), SEEDED, ids=lambda x: getattr(x, "__name__", None))
+def test_a_violated_guarantee_is_detected(corrupt: Callable[[Files], None], check: str, words: str) -> None:
+    """Each check must be shown to fail on a bad log."""
     files = healthy()
-    spoil(files)
-    needed = 2 if spoil is a_lonely_commit else 1
+    corrupt(files)
+    needed = 2 if corrupt is a_lonely_commit else 1
     verdict = judge(history_of(files), max_pause_s=5.0, min_replicas=needed)
     assert not verdict.ok
     found = broken(verdict)
@@ -190,39 +190,40 @@ def test_a_broken_promise_is_caught(spoil: Callable[[Files], None], check: str, 
     assert any(words in text for text in found[check]), found
 
 
-def test_a_rank_may_end_with_the_one_that_was_killed_beside_it_but_not_before() -> None:
-    """A group of several ranks lives and dies together."""
+def test_a_rank_may_fail_after_another_rank_of_its_group_is_killed_but_not_before() -> None:
+    """The ranks of a group fail together."""
     files = healthy()
-    beside = [
+    sibling = [
         row("start", 0.0, "b", 9, rank=1),
         {**end("b", 3.3, "1-2", 8, pid=9), "rank": 1, "error": "alone"},
     ]
-    files["b.1.jsonl"] = beside
+    files["b.1.jsonl"] = sibling
     check = "survivors never end with an error"
     assert check not in broken(judge(history_of(files)))
-    beside[1]["monotonic"] = 3.1
+    sibling[1]["monotonic"] = 3.1
     assert "b/1 (pid 9) ended with alone" in str(broken(judge(history_of(files)))[check])
 
 
-def test_the_error_of_a_rank_is_due_to_the_one_beside_it_that_went_silent_before() -> None:
-    """Killed by hand, a rank leaves no word, and the others of its group end with an error that it caused."""
+def test_a_rank_error_is_explained_by_a_rank_of_its_group_that_stopped_logging() -> None:
+    """A rank that is killed externally logs nothing, and the other ranks of its group exit with an error."""
     files = healthy()
     files["chaos.jsonl"] = []
-    beside = [
+    sibling = [
         row("start", 0.0, "b", 9, rank=1),
         {**end("b", 3.3, "1-2", 8, pid=9), "rank": 1, "error": "connection reset by peer"},
     ]
-    files["b.1.jsonl"] = beside
+    files["b.1.jsonl"] = sibling
     check = "survivors never end with an error"
     judgement = judge(history_of(files))
     assert check not in broken(judgement)
     assert "1 ended with another rank of their group" in as_text(judgement)
-    for other in ({"monotonic": 2.9}, {"replica": "c"}, {"rank": 0}):  # before it, elsewhere, or alone
-        files["b.1.jsonl"] = [{**r, **other} for r in beside]
+    # The error is too early, in another group, or in the same rank.
+    for other in ({"monotonic": 2.9}, {"replica": "c"}, {"rank": 0}):
+        files["b.1.jsonl"] = [{**r, **other} for r in sibling]
         assert "ended with connection reset" in str(broken(judge(history_of(files)))[check]), other
 
 
-def test_a_newcomer_may_be_turned_away_by_a_full_etcd_and_a_member_may_not() -> None:
+def test_a_full_etcd_may_fail_a_joining_replica_but_not_a_member() -> None:
     files = healthy()
     full = "EtcdNoSpace('etcd is full')"
     newcomer = [row("start", 3.2, "c", 9), {**end("c", 3.3, "0-0", 0, pid=9), "error": full}]
@@ -241,8 +242,8 @@ def test_every_check_has_a_seeded_bug() -> None:
     assert names == {check for _, check, _ in SEEDED} | {"the log is whole"}
 
 
-def test_a_commit_in_doubt_is_no_split_brain() -> None:
-    """b read the vote on step 3 and died with it; a never heard of it and repeats the step."""
+def test_an_in_doubt_commit_is_not_reported_as_split_brain() -> None:
+    """b saw the vote on step 3 pass and then died. a never saw the result, and repeats the step."""
     files = healthy()
     rows = files["b.0.jsonl"]
     at = next(i for i, r in enumerate(rows) if r["pid"] == 3)
@@ -251,8 +252,8 @@ def test_a_commit_in_doubt_is_no_split_brain() -> None:
     assert verdict.ok, as_text(verdict)
 
 
-def test_a_step_that_is_settled_or_healed_may_be_passed_over() -> None:
-    """The vote on step 3 reached b alone; a still had the gradients and applied them itself."""
+def test_a_process_may_skip_a_step_that_it_settled_or_healed() -> None:
+    """Only b received the vote on step 3. a still had the gradients, and applied them itself."""
     files = healthy()
     rows = files["a.0.jsonl"]
     rows[:] = [r for r in rows if r.get("epoch") != 2 and r.get("version") != "2-3"]
@@ -282,7 +283,7 @@ def test_another_pass_over_the_data_may_use_each_sample_again() -> None:
     )
 
 
-def test_what_the_log_does_not_tell_is_not_called_proven() -> None:
+def test_a_check_without_data_is_reported_as_not_checked() -> None:
     files = healthy()
     for rows in files.values():
         rows[:] = [r for r in rows if r["type"] not in ("hash", "draw", "end")]
@@ -300,7 +301,7 @@ def test_an_empty_folder_proves_nothing(tmp_path: Path) -> None:
     assert "nothing was proven" in as_text(verdict)
 
 
-def test_the_time_that_a_process_was_stopped_is_none_of_its_waits() -> None:
+def test_time_spent_suspended_does_not_count_as_a_wait() -> None:
     files = healthy()
     a_long_wait(files)
     stop = {"type": "fault", "replica": "a", "pid": 1}
@@ -311,7 +312,7 @@ def test_the_time_that_a_process_was_stopped_is_none_of_its_waits() -> None:
     assert not broken(judge(history_of(files), max_pause_s=5.0))
 
 
-def test_a_line_torn_by_a_death_is_forgiven_and_any_other_is_not() -> None:
+def test_a_line_truncated_by_a_crash_is_allowed_but_other_corruption_is_not() -> None:
     good = json.dumps(row("start", 0.0, "a", 1)).encode()
     step = json.dumps(row("step", 0.0, "a", 1)).encode()
 
@@ -325,10 +326,10 @@ def test_a_line_torn_by_a_death_is_forgiven_and_any_other_is_not() -> None:
     assert cuts(b'{"type": "hash", "version": "new"}')
     nan = json.dumps(row("step", 0.0, "a", 1, loss=float("nan"))).encode()
     assert b"NaN" in nan
-    assert not cuts(nan, nan), "a training that is spoilt is no log that is"
+    assert not cuts(nan, nan), "a NaN loss does not make the log corrupt"
 
 
-def test_the_command_reports_and_says_no_with_its_exit_code(
+def test_verify_prints_a_report_and_signals_violations_with_its_exit_code(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = healthy()
@@ -339,9 +340,9 @@ def test_the_command_reports_and_says_no_with_its_exit_code(
     split_brain(files)
     (tmp_path / "b.0.jsonl").write_bytes(written(files)["b.0.jsonl"])
     assert main(["verify", str(tmp_path), "--json"]) == 1
-    told = json.loads(capsys.readouterr().out)
-    assert told["num_violations"] > 0
-    assert {o["name"] for o in told["outcomes"] if o["violations"]} >= {
+    report = json.loads(capsys.readouterr().out)
+    assert report["num_violations"] > 0
+    assert {o["name"] for o in report["outcomes"] if o["violations"]} >= {
         "nobody commits in a superseded quorum"
     }
     assert main(["verify", str(tmp_path / "nowhere")]) == 2
@@ -349,7 +350,7 @@ def test_the_command_reports_and_says_no_with_its_exit_code(
 
 
 def resumed(files: Files, quorum_id: int = 1000) -> None:
-    """All are killed after step 4, and begin again with the checkpoint of step 2."""
+    """Extend the log: all replicas are killed after step 4 and resume from the checkpoint of step 2."""
     for name, pid in (("a", 11), ("b", 12)):
         rows = files[f"{name}.0.jsonl"]
         rows[:] = [r for r in rows if r["type"] != "end"]
@@ -360,26 +361,28 @@ def resumed(files: Files, quorum_id: int = 1000) -> None:
     files["chaos.jsonl"] = []
 
 
-def test_a_job_that_is_resumed_from_a_checkpoint_breaks_no_promise() -> None:
-    """It goes back to an older step, and what had been done beyond that counts no more: a new life."""
+def test_resuming_from_a_checkpoint_is_not_a_violation() -> None:
+    """The job returns to an older step, and the steps committed after the checkpoint no longer count."""
     files = healthy()
     resumed(files)
     history = history_of(files)
     verdict = judge(history)
     assert verdict.ok, as_text(verdict)
     assert [(s.epoch, s.step) for s in history.lineage()] == [(1, 1), (1, 2), (1000, 3), (1000, 4), (1000, 5)]
-    for rows in files.values():  # written by a script that does not tell its version at the start
+    for rows in files.values():  # Simulate a script that does not log its version at the start.
         for r in rows:
             if r["type"] == "start":
                 r.pop("version", None)
     assert judge(history_of(files)).ok
 
 
-def test_a_resumed_job_must_keep_its_promises_all_the_same() -> None:
+def test_violations_are_still_detected_in_a_resumed_job() -> None:
     check = "nobody commits in a superseded quorum"
     files = healthy()
     resumed(files, quorum_id=3)
-    assert "quorums only rise" in broken(judge(history_of(files))), "its quorums are those of the life before"
+    assert "quorums only rise" in broken(judge(history_of(files))), (
+        "it reuses a quorum id of the previous run"
+    )
 
     files = healthy()
     resumed(files)
@@ -403,4 +406,4 @@ def test_a_resumed_job_must_keep_its_promises_all_the_same() -> None:
     rows += attempt("b", 11.0, 1001, 5, "b", [], pid=12)
     assert check not in broken(judge(history_of(files))), "one step may be in doubt"
     rows += attempt("b", 11.0, 1002, 4, "b", [], pid=12)
-    assert check in broken(judge(history_of(files))), "the new life goes back by itself"
+    assert check in broken(judge(history_of(files))), "the resumed run goes back without a checkpoint"

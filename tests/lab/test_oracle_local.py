@@ -1,4 +1,4 @@
-"""What became of each inner step of local training, read from sound logs and from some with a bug."""
+"""The checks of local training accept correct logs, and detect lost or duplicated inner steps."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ftkit.lab.oracle.judge import judge
 from ftkit.lab.oracle.local import all_is_sent_once, no_step_undone
 
 Merge = Callable[[float, float, int], float]
-"""Given a member's count, what it had sent and what all agree on now: its count after the merge."""
+"""A merge rule that maps (own count, count sent, agreed count) to a member's count after the merge."""
 
 
 def sound(own: float, sent: float, shared: float) -> float:
@@ -20,7 +20,7 @@ def sound(own: float, sent: float, shared: float) -> float:
 
 
 def train(merge: Merge = sound, *, rounds: int = 5, every: int = 4) -> History:
-    """Let two members train; the slower one skips steps, and the merge comes a step after the snapshot."""
+    """Simulate two members. The slower one skips steps, and each merge comes a step after its snapshot."""
     made, known = {"a": 0.0, "b": 0.0}, 0.0
     sent: dict[str, float] = {}
     lines: list[Line] = []
@@ -38,7 +38,7 @@ def train(merge: Merge = sound, *, rounds: int = 5, every: int = 4) -> History:
             number += 1
             known += sum(s * s for s in sent.values()) / sum(sent.values())
             for name in made:
-                # The step that ends with the merge is in what it tells.
+                # The line of the step that ends with the merge already includes the merge.
                 line = next(x for x in reversed(lines) if x.type == "inner" and x.replica == name)
                 own = line.learnt - line.shared
                 made[name] = merge(own, sent[name], known)
@@ -49,7 +49,7 @@ def train(merge: Merge = sound, *, rounds: int = 5, every: int = 4) -> History:
     return History(lines)
 
 
-def test_a_sound_training_keeps_both_promises() -> None:
+def test_correct_training_passes_both_checks() -> None:
     history = train()
     assert no_step_undone(history).ok
     assert all_is_sent_once(history).ok
@@ -80,8 +80,8 @@ def test_a_step_that_is_lost_between_two_merges_is_found() -> None:
     assert "gained +0.00 unsent steps" in violation.text
 
 
-def test_who_was_healed_may_have_lost_steps() -> None:
-    """It was away, and its samples were dealt to others."""
+def test_a_replica_that_healed_may_have_lost_steps() -> None:
+    """The replica was excluded, and its samples were assigned to other replicas."""
     history = train()
     life = history.lives[0]
     inner = [line for line in life.lines if line.type == "inner"]

@@ -1,4 +1,4 @@
-"""The scripts on the pages for newcomers do what the pages say, also when a replica is killed."""
+"""The scripts in the introductory docs behave as documented, even when a replica is killed."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def run_alone(script: str, folder: Path) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("which", [0, 1], ids=["before", "after"])
 def test_both_first_scripts_learn_the_same_in_one_process(which: int, tmp_path: Path) -> None:
-    told = run_alone(snippets(FIRST)[which], tmp_path)
-    errors = [float(line.rpartition(" ")[2]) for line in told.splitlines()]
+    printed = run_alone(snippets(FIRST)[which], tmp_path)
+    errors = [float(line.rpartition(" ")[2]) for line in printed.splitlines()]
     assert 0 < errors[-1] < 0.015 < errors[0]
 
 
@@ -61,13 +61,13 @@ def test_the_script_for_slow_networks_saves_its_model(tmp_path: Path) -> None:
     assert (tmp_path / "model.pt").exists()
 
 
-@pytest.mark.timeout(240)  # it trains twice, and long enough for the killed one to come back
+@pytest.mark.timeout(240)  # The test trains twice, and long enough for the killed replica to rejoin.
 @pytest.mark.slow
 @pytest.mark.extended
 def test_the_first_script_is_killed_and_resumed(
     chaos_job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One replica prints, whoever is killed; and the checkpoint has all that is needed to go on."""
+    """Exactly one replica prints despite a kill, and the checkpoint has everything needed to resume."""
     monkeypatch.chdir(tmp_path)
     script = tmp_path / "train.py"
     whole = snippets(FIRST)[1].replace("epochs=15", "epochs=8").replace("error < 0.012", "False")
@@ -76,14 +76,14 @@ def test_the_first_script_is_killed_and_resumed(
     assert "if False" in slowed
     script.write_text("import time\n" + slowed, encoding="utf-8")
     job = chaos_job(script, groups=2)
-    epoch = job.wait_training("trainer-0", "trainer-1")
+    quorum_id = job.wait_training("trainer-0", "trainer-1")
     job.wait(lambda _: "step 100:" in job.log.read_text(), "the first checkpoint")
     job.strike("kill", "trainer-0")
-    epoch = job.wait_training("trainer-1", after=epoch)
-    job.wait_training("trainer-0", "trainer-1", after=epoch)
+    quorum_id = job.wait_training("trainer-1", after=quorum_id)
+    job.wait_training("trainer-0", "trainer-1", after=quorum_id)
     job.launch.wait(100)
-    told = re.findall(r"\] step (\d+):", job.log.read_text())
-    assert told == [str(100 * (i + 1)) for i in range(5)]
+    printed = re.findall(r"\] step (\d+):", job.log.read_text())
+    assert printed == [str(100 * (i + 1)) for i in range(5)]
 
     script.write_text(whole, encoding="utf-8")
     again = chaos_job(script, groups=2)
@@ -103,7 +103,7 @@ TRAINS = """
 
 
 def spot_script(folder: Path) -> None:
-    """Write the page's script, with something to train."""
+    """Write the script from the page, with a small training loop added."""
     (snippet,) = snippets(SPOT)
     whole = snippet.replace("def train(): ...  # your script\n", f"def train():{TRAINS}")
     assert "zero_grad" in whole
@@ -120,7 +120,7 @@ def stand_in(folder: Path, name: str, body: str) -> None:
 def test_a_task_of_the_slurm_array_is_requeued_after_a_notice_and_not_when_it_has_finished(
     etcd_url: str, job: str, tmp_path: Path
 ) -> None:
-    """Slurm itself is not there: `srun` runs the command, and `scontrol` notes what it is asked for."""
+    """Slurm is faked: `srun` runs the command, and `scontrol` records its arguments."""
     spot_script(tmp_path)
     batch = re.sub(r"http://etcd-1\S+", etcd_url, snippets(SPOT, "bash")[0])
     stand_in(tmp_path, "batch", batch.removeprefix("#!/bin/bash\n"))
@@ -136,8 +136,8 @@ def test_a_task_of_the_slurm_array_is_requeued_after_a_notice_and_not_when_it_ha
 
     def steps_are_made() -> bool:
         words = [sys.executable, "-m", "ftkit.cli.main", "status", "--etcd", etcd_url, "--job", f"llm-{job}"]
-        told = subprocess.run(words, capture_output=True, text=True, check=False, env=clean_environment())
-        return "training, quorum" in told.stdout and "replica-3" in told.stdout
+        printed = subprocess.run(words, capture_output=True, text=True, check=False, env=clean_environment())
+        return "training, quorum" in printed.stdout and "replica-3" in printed.stdout
 
     for life in ("taken away", "finished"):
         task = subprocess.Popen([tmp_path / "batch"], cwd=tmp_path, env=environment)
@@ -151,7 +151,7 @@ def test_a_task_of_the_slurm_array_is_requeued_after_a_notice_and_not_when_it_ha
 
 
 class Cloud(BaseHTTPRequestHandler):
-    """A spot machine's metadata: no notice at first, and then one."""
+    """A fake metadata service of a spot instance, which returns a termination notice on the third request."""
 
     asked = 0
 
@@ -171,11 +171,13 @@ class Cloud(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Tell nobody."""
+        """Suppress request logging."""
 
 
 @pytest.mark.slow
-def test_a_notice_that_only_the_cloud_knows_drains_the_replica(chaos_job, chaos_etcd, tmp_path: Path) -> None:
+def test_a_termination_notice_from_the_metadata_service_drains_the_replica(
+    chaos_job, chaos_etcd, tmp_path: Path
+) -> None:
     spot_script(tmp_path)
     job = chaos_job(tmp_path / "train.py", groups=2)
     job.wait_training("trainer-0", "trainer-1")

@@ -1,4 +1,4 @@
-"""The picture of a run, from a log written by hand."""
+"""The SVG chart of a run, drawn from a synthetic log."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from ftkit.lab.picture import DARK, LIGHT, Mark, as_svg, paces, presence
 from tests.lab.job import healthy, history_of
 
 
-def test_a_pause_is_seen_for_what_it_is() -> None:
-    """Counted when they end, a step after a long pause would look like one of many."""
+def test_a_pause_lowers_the_rate_over_its_whole_duration() -> None:
+    """If steps were counted only when they end, a step after a long pause would look like any other."""
     assert paces([0.0, 0.5, 1.0, 3.0, 3.5, 4.0], 4) == pytest.approx([2.0, 0.5, 0.5, 2.0])
 
 
-def test_a_replica_is_away_from_its_last_step_to_the_one_that_has_it_again() -> None:
+def test_a_replica_is_shown_as_absent_between_its_last_step_and_its_rejoining() -> None:
     steps = history_of(healthy()).lineage()
     assert presence(steps, "a") == [(pytest.approx(1.1), pytest.approx(4.1))]
     assert presence(steps, "b") == [
@@ -43,7 +43,7 @@ def test_the_picture_names_the_fault_and_all_replicas(colours) -> None:
     assert any(text.startswith("loss ") for text in found)
 
 
-def test_of_many_faults_each_is_told_when_one_points_at_it() -> None:
+def test_with_many_faults_labels_appear_only_on_hover() -> None:
     marks = [Mark(1.0 + i / 2, "", f"kill <{i}>") for i in range(5)]
     picture = as_svg(history_of(healthy()), marks, LIGHT)
     assert [text for text in texts(picture, "title") if "kill" in text] == [m.text for m in marks]

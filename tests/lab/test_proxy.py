@@ -1,4 +1,4 @@
-"""The proxy: each kind of weather does what it says, to connections that exist and to new ones."""
+"""The proxy applies each network condition correctly, to existing connections and to new ones."""
 
 from __future__ import annotations
 
@@ -62,15 +62,15 @@ def client(proxy: Proxy) -> Iterator[socket.socket]:
 
 
 def get(sock: socket.socket, size: int) -> bytes:
-    """Read so many bytes, or what comes before the end of the connection."""
+    """Read `size` bytes, or fewer if the connection closes first."""
     data = b""
     while len(data) < size and (more := sock.recv(65536)):
         data += more
     return data
 
 
-def test_nothing_is_held_back_until_the_other_side_acknowledges(proxy: Proxy) -> None:
-    """Of two small answers in a row the second would come 40 ms late, which no weather says."""
+def test_the_proxy_disables_nagles_algorithm_on_both_sockets(proxy: Proxy) -> None:
+    """Without TCP_NODELAY, the second of two small responses would get an unrequested 40 ms delay."""
     with client(proxy) as sock:
         sock.sendall(b"hello")
         assert get(sock, 5) == b"hello"
@@ -79,7 +79,7 @@ def test_nothing_is_held_back_until_the_other_side_acknowledges(proxy: Proxy) ->
         assert all(s.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) for s in sockets)
 
 
-def test_a_clear_sky_passes_everything_on(proxy: Proxy) -> None:
+def test_without_faults_all_data_is_forwarded(proxy: Proxy) -> None:
     sent = bytes(range(256)) * 4096
     with client(proxy) as one, client(proxy) as two:
         sender = threading.Thread(target=one.sendall, args=(sent,))
@@ -94,13 +94,13 @@ def test_a_clear_sky_passes_everything_on(proxy: Proxy) -> None:
     assert proxy.num_bytes == 2 * (len(sent) + 5)
 
 
-def test_a_delay_holds_for_both_ways_and_does_not_add_up_over_what_is_sent_at_once(proxy: Proxy) -> None:
+def test_a_delay_applies_in_both_directions_and_does_not_accumulate(proxy: Proxy) -> None:
     with client(proxy) as sock:
         proxy.set(Weather(delay_s=0.2))
         begun = time.monotonic()
         for _ in range(40):
             sock.sendall(b"x")
-            time.sleep(0.01)  # pieces that come one by one
+            time.sleep(0.01)  # Send the bytes as separate chunks.
         assert get(sock, 40) == b"x" * 40
         assert 0.4 <= time.monotonic() - begun < 10.0, "added up it would be 16 s"
 
@@ -114,7 +114,7 @@ def test_a_throttle_limits_the_rate(proxy: Proxy) -> None:
         assert time.monotonic() - begun >= 0.45
 
 
-def test_silence_keeps_connections_open_and_what_was_sent(proxy: Proxy) -> None:
+def test_a_stall_keeps_connections_open_and_loses_no_data(proxy: Proxy) -> None:
     with client(proxy) as old:
         old.sendall(b"1")
         assert get(old, 1) == b"1"
@@ -131,7 +131,7 @@ def test_silence_keeps_connections_open_and_what_was_sent(proxy: Proxy) -> None:
                 assert get(sock, 1) == b"2"
 
 
-def test_connections_are_reset_and_new_ones_taken(proxy: Proxy) -> None:
+def test_connections_are_reset_and_new_ones_are_accepted(proxy: Proxy) -> None:
     with client(proxy) as sock:
         sock.sendall(b"1")
         assert get(sock, 1) == b"1"
@@ -143,7 +143,7 @@ def test_connections_are_reset_and_new_ones_taken(proxy: Proxy) -> None:
         assert get(sock, 1) == b"1"
 
 
-def test_an_answer_is_cut_off_at_the_byte_that_was_asked_for(proxy: Proxy) -> None:
+def test_a_response_is_truncated_at_the_requested_byte(proxy: Proxy) -> None:
     with client(proxy) as sock:
         proxy.set(Weather(truncate_after=700))
         sock.sendall(b"x" * 1000)
@@ -167,7 +167,7 @@ def test_one_bit_of_one_byte_is_flipped_per_connection_and_change(proxy: Proxy) 
             assert got[at].bit_count() == 1
 
 
-def test_a_proxy_whose_target_is_away_ends_the_connection() -> None:
+def test_the_proxy_closes_the_connection_if_its_target_is_unreachable() -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
     with Proxy(f"127.0.0.1:{port}") as proxy, client(proxy) as sock, contextlib.suppress(ConnectionError):
@@ -178,7 +178,9 @@ def test_a_proxy_whose_target_is_away_ends_the_connection() -> None:
 
 @pytest.mark.parametrize("kind", ["net-delay", "net-throttle", "net-reset", "net-truncate", "net-silent"])
 @pytest.mark.slow
-def test_the_way_to_etcd_is_broken_and_repaired(etcd_server: EtcdServer, job: str, kind: str) -> None:
+def test_network_faults_on_the_link_to_etcd_are_injected_and_undone(
+    etcd_server: EtcdServer, job: str, kind: str
+) -> None:
     with Proxy(etcd_server.url) as network, Etcd(EtcdSettings(endpoints=network.urls, timeout_s=1.0)) as etcd:
         etcd.put(f"/test/{job}", b"x" * 800)
         undo = network.strike(kind, 0.5, 0.4)

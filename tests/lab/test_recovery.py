@@ -1,4 +1,4 @@
-"""What a fault cost: measured at the survivors, from commit to commit."""
+"""The cost of a fault is measured at the survivors, from commit to commit."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def after_kill() -> History:
     return history
 
 
-def test_each_moment_is_counted_from_the_fault() -> None:
+def test_each_recovery_time_is_measured_from_the_fault() -> None:
     found = measure(after_kill(), KILL)
     assert found.survivors == ("a", "b")
     assert found.epoch == 2
@@ -35,28 +35,28 @@ def test_each_moment_is_counted_from_the_fault() -> None:
     assert found.repeated_steps == 1
 
 
-def test_the_pause_goes_from_the_last_commit_before_to_the_first_one_after() -> None:
-    """Not from the fault: the step in flight when it struck is part of what was lost."""
+def test_the_pause_runs_from_the_last_commit_before_a_fault_to_the_first_after_it() -> None:
+    """The pause does not start at the fault, because the step in flight is part of the lost time."""
     found = measure(after_kill(), KILL)
     assert found.pause_ms == pytest.approx({"a": 250.0, "b": 230.0})
     assert found.longest_pause_ms == pytest.approx(250.0)
 
 
-def test_a_commit_of_the_old_quorum_after_the_fault_ends_no_pause() -> None:
-    """A step whose vote was through when the victim died is committed after the fault, without a recovery."""
+def test_a_commit_of_the_old_quorum_after_the_fault_does_not_end_the_pause() -> None:
+    """A step whose vote completed before the victim died commits after the fault, without a recovery."""
     history = History(BEFORE)
     history.absorb(step("a", 10.01, 1, 6, "abc"))
     history.absorb(step("a", 10.5, 2, 7, "ab"))
     assert measure(history, KILL).pause_ms == pytest.approx({"a": 490.0})
 
 
-def test_without_a_commit_of_all_survivors_there_is_no_recovery() -> None:
+def test_a_recovery_is_incomplete_until_all_survivors_have_committed() -> None:
     history = History([*BEFORE, step("a", 10.2, 2, 6, "ab")])
     assert measure(history, KILL).first_commit_ms is None
     assert measure(History(BEFORE), KILL).longest_pause_ms is None
 
 
-def test_the_return_of_a_killed_one_is_counted_from_the_fault() -> None:
+def test_the_rejoining_of_a_killed_replica_is_measured_from_the_fault() -> None:
     history = after_kill()
     history.absorb(start("c", 14.0, pid=2))
     history.absorb(Line(type="start", monotonic=14.5, replica="b", rank=1, pid=2))
@@ -72,8 +72,8 @@ def test_the_return_of_a_killed_one_is_counted_from_the_fault() -> None:
     assert back.pause_ms == pytest.approx({"a": 4300.0})
 
 
-def test_the_return_of_a_frozen_one_is_counted_from_its_thaw() -> None:
-    """What it wrote late about the step in which it froze is not its return."""
+def test_the_rejoining_of_a_frozen_replica_is_measured_from_sigcont() -> None:
+    """A late log line about the step in which the replica froze does not count as its rejoining."""
     history = after_kill()
     history.absorb(step("c", 13.01, 1, 5, "abc"))
     history.absorb(step("c", 13.4, 3, 9, "abc"))
@@ -84,8 +84,8 @@ def test_the_return_of_a_frozen_one_is_counted_from_its_thaw() -> None:
     assert back.started_ms is None
 
 
-def test_what_was_done_to_trainers_is_read_from_the_journal_of_faults() -> None:
-    """Who is killed or frozen with its keeper is one incident; the quorum is the one that ran then."""
+def test_incidents_are_read_from_the_fault_journal() -> None:
+    """A group that is hit together with its keeper is one incident, in the quorum running at the time."""
 
     def fault(at: float, kind: str, replica: str, pid: int) -> Line:
         return Line(type="fault", monotonic=at, kind=kind, replica=replica, pid=pid)

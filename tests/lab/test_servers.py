@@ -1,4 +1,4 @@
-"""The etcd that is broken on purpose: each harm is done, can be seen, and is taken back."""
+"""Each etcd fault is injected, has a visible effect, and is undone."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from ftkit.lab.faults.servers import Servers, impossible
 def wait_until(condition: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + 40
     while not condition():
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
         time.sleep(0.05)
 
 
 def leader(servers: Servers) -> int:
-    """Return which server leads, as at least two of them say; -1: none."""
+    """Return the index of the leader that at least two servers agree on, or -1 if there is none."""
     with servers.client() as client:
-        told = client.status()
-    if len({s.leader for s in told if not s.error}) != 1 or sum(not s.error for s in told) < 2:
+        statuses = client.status()
+    if len({s.leader for s in statuses if not s.error}) != 1 or sum(not s.error for s in statuses) < 2:
         return -1
-    return next((i for i, s in enumerate(told) if s.is_leader), -1)
+    return next((i for i, s in enumerate(statuses) if s.is_leader), -1)
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +66,7 @@ def test_without_a_majority_nothing_is_written(three: Servers) -> None:
 
 
 @pytest.mark.slow
-def test_a_token_that_is_forgotten_is_asked_for_again(three: Servers) -> None:
+def test_a_client_replaces_an_invalidated_token(three: Servers) -> None:
     with Etcd(EtcdSettings(endpoints=three.urls)) as stranger, pytest.raises(EtcdAuthError):
         stranger.get("/ftkit/j/x")
     with three.client() as client:
@@ -77,7 +77,7 @@ def test_a_token_that_is_forgotten_is_asked_for_again(three: Servers) -> None:
         assert client.channel._token != token, "the old one was refused"
 
 
-def test_a_full_database_gets_room_again_and_leases_are_revoked_at_once(tmp_path: Path) -> None:
+def test_all_leases_are_revoked_and_a_full_database_is_restored(tmp_path: Path) -> None:
     servers = Servers(tmp_path, "j")
     try:
         servers.start()
@@ -99,8 +99,8 @@ def test_a_full_database_gets_room_again_and_leases_are_revoked_at_once(tmp_path
         servers.stop()
 
 
-def test_a_database_is_full_though_etcd_counts_late(tmp_path: Path) -> None:
-    """It knows its size since its last commit, and refuses nothing before the next one."""
+def test_the_database_is_filled_even_if_etcd_updates_its_size_late(tmp_path: Path) -> None:
+    """etcd updates its size only at a backend commit, and accepts all writes until the next one."""
     servers = Servers(tmp_path, "j")
     servers.servers[0].extra += ("--backend-batch-interval=1s", "--backend-batch-limit=1000000")
     try:
@@ -112,7 +112,7 @@ def test_a_database_is_full_though_etcd_counts_late(tmp_path: Path) -> None:
         servers.stop()
 
 
-def test_what_cannot_be_done_is_refused_with_the_reason() -> None:
+def test_an_unsupported_fault_is_rejected_with_a_reason() -> None:
     assert "--etcd-servers 3" in impossible("etcd-lose-one", num=1, auth=False)
     assert "--etcd-auth" in impossible("etcd-expire-token", num=1, auth=False)
     assert "users" in impossible("etcd-wipe", num=1, auth=True)

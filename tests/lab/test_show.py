@@ -1,4 +1,4 @@
-"""When the demo strikes whom, and what it does when the job does not get over it."""
+"""The demo's fault schedule, and what the demo does when the job does not recover."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.strikes import Lasting, run_faults
 
 
-class Told:
-    """A job that is told, not run: it gets over anything in a moment, unless it is stuck after it."""
+class FakeJob:
+    """A fake job that quickly recovers from any fault except `stuck_after`."""
 
     def __init__(self, *, stuck_after: str = "") -> None:
         self.trouble = ""
@@ -43,8 +43,8 @@ def short(*, seed: int = 0, kill: bool = True, freeze: bool = True) -> list[Faul
     return stage(seed, seconds=0.3, groups=3, lease_ttl=0.02, kill=kill, freeze=freeze)
 
 
-def test_the_demo_kills_one_freezes_one_thaws_it_and_ends() -> None:
-    job = Told()
+def test_the_demo_kills_one_group_then_freezes_and_resumes_another() -> None:
+    job = FakeJob()
     strikes, skipped = run_faults(job, short())
     (killed, frozen) = (strike.fault.victim for strike in strikes)
     assert job.done == [("kill", killed), ("freeze", frozen), ("thaw", frozen)]
@@ -53,26 +53,26 @@ def test_the_demo_kills_one_freezes_one_thaws_it_and_ends() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_fault_hits_another_one(seed: int) -> None:
+def test_each_fault_hits_a_different_group(seed: int) -> None:
     assert len({fault.victim for fault in short(seed=seed)}) == 2
 
 
-def test_the_moments_follow_from_the_seed() -> None:
+def test_the_seed_determines_the_fault_times() -> None:
     assert short(seed=3) == short(seed=3)
     assert len({short(seed=seed)[0].at for seed in range(10)}) > 5
 
 
 @pytest.mark.parametrize(("kill", "freeze"), [(False, True), (True, False), (False, False)])
-def test_faults_can_be_left_out(kill: bool, freeze: bool) -> None:
-    job = Told()
+def test_each_fault_can_be_disabled(kill: bool, freeze: bool) -> None:
+    job = FakeJob()
     run_faults(job, short(kill=kill, freeze=freeze))
     assert [what for what, _ in job.done] == [*["kill"] * kill, *["freeze", "thaw"] * freeze]
 
 
 @pytest.mark.parametrize(("after", "num"), [("start", 0), ("kill", 1)])
 def test_a_job_that_does_not_recover_ends_the_demo_with_the_reason(after: str, num: int) -> None:
-    """Nobody is harmed before all have trained together, at first and after each fault."""
-    job, begun = Told(stuck_after=after), time.monotonic()
+    """No fault is injected until all groups train together, at the start and after each fault."""
+    job, begun = FakeJob(stuck_after=after), time.monotonic()
     strikes, skipped = run_faults(job, short(), patience_s=0.2)
     assert (len(strikes), skipped) == (num, 2 - num)
     assert job.trouble.startswith("the job did not recover within 0.2 s before ")

@@ -1,4 +1,4 @@
-"""A joiner's source that goes from bad to worse: throttled, then corrupt, then dead."""
+"""A state transfer completes although one source is throttled, then corrupts data, and then dies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MB = 1 << 20
 
 
 @pytest.mark.slow
-def test_a_source_is_throttled_then_corrupts_then_dies_and_the_state_comes_whole(
+def test_the_state_arrives_intact_when_a_source_is_throttled_corrupts_data_and_dies(
     chaos_proxy: Callable[..., Proxy], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("transport.joiner.fetch.PROGRESS_S", 0.0)
@@ -28,7 +28,8 @@ def test_a_source_is_throttled_then_corrupts_then_dies_and_the_state_comes_whole
             source.publish("v", state)
         bad = chaos_proxy(sources[0].address, seed=1)
         good = chaos_proxy(sources[1].address)
-        good.set(Weather(bytes_per_s=8.0 * MB))  # slow enough for all of it to happen to the other one
+        # Slow the good source down, so that all faults hit the bad source before the transfer ends.
+        good.set(Weather(bytes_per_s=8.0 * MB))
         worse = [
             (1 * MB, lambda: bad.set(Weather(bytes_per_s=2.0 * MB))),
             (3 * MB, lambda: bad.set(Weather(flip_after=1000))),
@@ -41,6 +42,6 @@ def test_a_source_is_throttled_then_corrupts_then_dies_and_the_state_comes_whole
 
         joiner = stack.enter_context(HTTPTransport(token="t", stall_s=0.5))
         joiner.fetch([bad.url, good.url], "v", into, deadline_s=60, progress=progress)
-    assert not worse, "everything has happened before the end"
+    assert not worse, "all faults were injected before the transfer ended"
     assert all(torch.equal(into[name], state[name]) for name in state)
     assert f"from {bad.url} have a wrong checksum" in caplog.text

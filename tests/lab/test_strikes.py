@@ -1,4 +1,4 @@
-"""Strikes at replica groups of several ranks: one of them, or all, and never a stranger."""
+"""A fault in a group of several ranks hits one rank or all ranks, and never a process of another group."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ input()
 
 @pytest.fixture
 def launched() -> Iterator[list[int]]:
-    """The pids of a's ranks 1 and 0, and of a stranger under the same launcher."""
+    """Provide the pids of group a's ranks 1 and 0, and of another group under the same launcher."""
     words = [sys.executable, "-c", LAUNCHER]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as launcher:
         assert launcher.stdout is not None
@@ -49,7 +49,7 @@ def launched() -> Iterator[list[int]]:
     ("kind", "chance", "struck"),
     [("kill", 0.2, [0]), ("kill", 0.9, [1]), ("drain", 0.5, [1]), ("freeze", 0.0, [0, 1])],
 )
-def test_one_rank_is_struck_or_all(
+def test_a_fault_hits_one_rank_or_all_ranks_of_a_group(
     launched: list[int], tmp_path: Path, kind: str, chance: float, struck: list[int]
 ) -> None:
     second, first, _ = launched

@@ -1,4 +1,4 @@
-"""What is built is whole, and trains where nothing else is installed."""
+"""The built package is complete, and can train in a clean environment."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ def package() -> Any:
         "ssh://git@git.example.org:2222/team/ftkit.git",
     ],
 )
-def test_a_release_names_the_page_of_the_clone(package: Any, remote: str) -> None:
+def test_the_project_page_is_derived_from_the_git_remote(package: Any, remote: str) -> None:
     assert package.page_of(remote) == "https://git.example.org/team/ftkit"
 
 
 @pytest.mark.parametrize("remote", ["", "/home/me/ftkit", "../ftkit", "file:///home/me/ftkit"])
-def test_a_release_asks_for_a_page_that_nobody_has_named(package: Any, remote: str) -> None:
+def test_a_remote_without_a_web_page_requires_the_repository_flag(package: Any, remote: str) -> None:
     with pytest.raises(SystemExit, match="--repository"):
         package.page_of(remote)
 
 
 def test_the_readme_of_a_release_has_no_relative_links(package: Any) -> None:
-    """Package indexes show it, and cannot follow them."""
+    """Package indexes display the README, and cannot resolve relative links."""
     page = "https://git.example.org/team/ftkit"
     readme = package.with_links((SCRIPT.parents[1] / "README.md").read_text(encoding="utf-8"), page, "1.2.3")
     links = re.findall(r'\]\(([^)]*)\)|srcs?e?t?="([^"]*)"', readme)
@@ -59,6 +59,6 @@ def test_the_readme_of_a_release_has_no_relative_links(package: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.extended
 def test_the_package_trains_in_a_clean_environment() -> None:
-    """A clone works without what its wheel or its sdist has forgotten; who installs them has no clone."""
+    """A clone works even if the wheel or sdist omits a file, but users who install them have no clone."""
     ran = subprocess.run([sys.executable, str(SCRIPT)], check=False, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout[-2000:] + ran.stderr[-6000:]

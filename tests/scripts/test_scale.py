@@ -1,4 +1,4 @@
-"""The measurement of large jobs, on a small one: it must measure what it says."""
+"""scripts/scale.py reports correct metrics for a small job."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ def test_a_small_job_is_measured() -> None:
     [row] = json.loads(ran.stdout)["rows"]
     assert (row["members"], row["joiners"]) == (NUM, 3)
     assert row["death_p50_s"] > 0
-    # Each survivor asks once for the next epoch, one publishes it, the dead one's keeper proves its death.
+    # Each survivor requests the next quorum once, one survivor publishes it, and the dead member's keeper
+    # reports its death.
     assert NUM <= row["death_requests"] < 5 * NUM
-    assert row["death_bytes"] > 60 * NUM * NUM, "each is told of each"
+    assert row["death_bytes"] > 60 * NUM * NUM, "every member is notified about every member"
     assert row["join_epochs"] >= 1
-    assert row["other_requests_per_s"] == 0, "while nothing changes, nothing is asked"
+    assert row["other_requests_per_s"] == 0, "an idle job makes no other requests"

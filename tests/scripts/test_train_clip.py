@@ -1,4 +1,4 @@
-"""Pictures and texts: replicas that die and come back end as one process that does not."""
+"""CLIP training with a killed and restarted replica ends with the weights of one uninterrupted process."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ print("pid", os.getpid(), flush=True)
 sys.argv[0] = {str(SCRIPT)!r}
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-"""So that a difference is either a mistake or tiny."""
+"""A wrapper that trains in float64, so that rounding errors are tiny and any larger difference is a bug."""
 
 
 @pytest.mark.slow
-def test_the_weights_do_not_tell_that_a_replica_died(tmp_path: Path, etcd_url: str, job: str) -> None:
-    """One of two is killed; the other one waits for it, so that both are there at the end."""
+def test_a_replica_death_does_not_change_the_final_weights(tmp_path: Path, etcd_url: str, job: str) -> None:
+    """One of two replicas is killed. The other waits for it, so that both finish the run."""
     (tmp_path / "train.py").write_text(IN_DOUBLE_PRECISION)
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
     kept |= {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
@@ -49,7 +49,7 @@ def test_the_weights_do_not_tell_that_a_replica_died(tmp_path: Path, etcd_url: s
     try:
         eventually(lambda: said(r"trainer-0.* step 50:"), "step 50", LONG_S)
         os.kill(int(said(r"trainer-1.* pid (\d+)")[-1]), signal.SIGKILL)
-        undisturbed = [sys.executable, "../train.py", *WORDS]  # while the dead one starts again
+        undisturbed = [sys.executable, "../train.py", *WORDS]  # This runs while the killed replica restarts.
         subprocess.run(undisturbed, cwd=alone, env=kept | {"FTKIT_ALONE": "1"}, check=True)
         assert running.wait(LONG_S) == 0, running.text
     finally:

@@ -1,4 +1,4 @@
-"""The training script that users copy, run as they would run it: alone, in groups, killed, resumed."""
+"""The training script that users copy, run as they would run it: standalone, in groups, killed, resumed."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ def launch(tmp_path: Path, etcd_url: str, job: str) -> Iterator[object]:
 
 
 def hashes(running: Running) -> list[tuple[str, str]]:
-    """Return (version, sha256) of each rank's end."""
+    """Return the (version, sha256) that each rank printed at the end."""
     return re.findall(r"version (\d+-\d+) sha256 ([0-9a-f]{64})", "\n".join(running.out))
 
 
 @pytest.mark.slow
-def test_two_groups_end_with_the_same_bits_and_use_each_sample_once(launch, tmp_path: Path) -> None:
+def test_two_groups_end_with_identical_state_and_use_each_sample_once(launch, tmp_path: Path) -> None:
     log = ("--log-jsonl", tmp_path / "log", "--log-samples")
     running = launch("--steps", 12, *log, min_replicas=2)
     assert running.wait(LONG_S) == 0, running.text
@@ -73,16 +73,16 @@ def test_two_groups_end_with_the_same_bits_and_use_each_sample_once(launch, tmp_
 
 
 @pytest.mark.slow
-def test_a_killed_group_comes_back_and_holds_the_same_bits(launch, tmp_path: Path) -> None:
+def test_a_killed_group_rejoins_and_ends_with_identical_state(launch, tmp_path: Path) -> None:
     log = ("--log-jsonl", tmp_path / "log", "--log-samples", "--step-time", 0.05)
     running = launch("--steps", 100_000, *log)
     tail, history = Tail(tmp_path / "log"), History()
     names = ("trainer-0", "trainer-1")
 
-    def look(after_epoch: int) -> bool:
+    def look(after_quorum: int) -> bool:
         for line in tail.poll():
             history.absorb(line)
-        return history.together(names, after_epoch)
+        return history.together(names, after_quorum)
 
     eventually(lambda: look(0), "both train", LONG_S)
     newest, victim = history.newest(), history.newest_life("trainer-1")
@@ -102,7 +102,7 @@ def test_a_killed_group_comes_back_and_holds_the_same_bits(launch, tmp_path: Pat
 
 @pytest.mark.slow
 def test_ranks_of_a_group_split_the_batch_and_stay_equal(launch, tmp_path: Path) -> None:
-    """Each of the two groups has two ranks, which average among themselves too: all four are equal."""
+    """Each of two groups has two ranks that also average with each other, so all four ranks are equal."""
     log = ("--log-jsonl", tmp_path / "log", "--log-samples")
     running = launch("--steps", 6, *log, ranks=2, min_replicas=2)
     assert running.wait(LONG_S) == 0, running.text
@@ -118,8 +118,8 @@ def test_ranks_of_a_group_split_the_batch_and_stay_equal(launch, tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_sharded_groups_go_on_when_one_is_killed_and_take_it_in_again(launch, tmp_path: Path) -> None:
-    """FSDP inside of each group, and the average between them."""
+def test_sharded_groups_continue_when_one_is_killed_and_it_rejoins(launch, tmp_path: Path) -> None:
+    """Each group uses FSDP internally, and gradients are averaged between the groups."""
     log = ("--log-jsonl", tmp_path / "log", "--log-samples", "--hash-every", 1, "--step-time", 0.05)
     running = launch("--shard", "--steps", 100_000, "--eval-every", 7, *log, ranks=2)
 
@@ -128,20 +128,20 @@ def test_sharded_groups_go_on_when_one_is_killed_and_take_it_in_again(launch, tm
         return {int(re.findall(r'"pid": (\d+)', f.read_text())[-1]) for f in files}
 
     def together(since: int = 0) -> bool:
-        """Say whether both groups have committed steps in an epoch after `since`."""
+        """Return True if both groups have committed steps in a quorum after `since`."""
         found = re.findall(
             r'"epoch": (\d+).*"committed": true, "members": \["trainer-0", "trainer-1"\]', text()
         )
-        return sum(int(epoch) > since for epoch in found) > 8
+        return sum(int(quorum_id) > since for quorum_id in found) > 8
 
     def text() -> str:
         return "\n".join(f.read_text() for f in (tmp_path / "log").glob("*.jsonl"))
 
     eventually(together, "both train", LONG_S)
-    epoch = max(map(int, re.findall(r'"type": "step".*"epoch": (\d+)', text())))
+    quorum_id = max(map(int, re.findall(r'"type": "step".*"epoch": (\d+)', text())))
     victims, others = pids(1), pids(0)
-    os.kill(min(victims), signal.SIGKILL)  # and so its group ends
-    eventually(lambda: together(epoch), "both train again", LONG_S)
+    os.kill(min(victims), signal.SIGKILL)  # This takes down the rank's whole group.
+    eventually(lambda: together(quorum_id), "both train again", LONG_S)
     assert not victims & pids(1)
     assert pids(0) == others, "no rank of the other group has ended"
     running.signal(signal.SIGTERM)
@@ -168,7 +168,7 @@ def alone(folder: Path, *arguments: object, **environment: str) -> subprocess.Co
 
 
 @pytest.mark.slow
-def test_alone_it_starts_an_etcd_and_says_so(tmp_path: Path, job: str) -> None:
+def test_without_an_etcd_the_script_starts_one_and_reports_that(tmp_path: Path, job: str) -> None:
     done = alone(tmp_path, "--steps", 3, FTKIT_JOB=job)
     assert done.returncode == 0, done.stderr
     if "embedded" not in done.stdout and not is_free(2379):
@@ -181,7 +181,7 @@ def test_alone_it_starts_an_etcd_and_says_so(tmp_path: Path, job: str) -> None:
 def test_a_run_resumed_from_a_checkpoint_ends_like_one_that_was_not_interrupted(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:
-    """Weights, optimizer, schedule and the place in the data all go on where they were."""
+    """The weights, optimizer, schedule and data position are all restored."""
     same = ("--decay-steps", 8)
 
     def run(name: str, steps: int, *more: object) -> str:
@@ -202,7 +202,7 @@ def test_a_run_resumed_from_a_checkpoint_ends_like_one_that_was_not_interrupted(
 
 @pytest.mark.slow
 def test_epochs_end_the_training_when_the_text_has_been_read(tmp_path: Path, etcd_url: str, job: str) -> None:
-    """The last batch is a short one; nothing of the text is left out."""
+    """The last batch is smaller, and no part of the text is skipped."""
     short = ("--text-bytes", 10_000, "--batch-size", 64, "--epochs", 2)
     done = alone(
         tmp_path, *short, "--log-samples", "--log-jsonl", tmp_path, FTKIT_ETCD=etcd_url, FTKIT_JOB=job
@@ -216,8 +216,8 @@ def test_epochs_end_the_training_when_the_text_has_been_read(tmp_path: Path, etc
 
 
 @pytest.mark.slow
-def test_a_wrong_setting_is_one_line_and_exit_2(tmp_path: Path) -> None:
-    """`ftkit launch` does not start a group again that ends with 2."""
+def test_an_invalid_setting_exits_with_code_2_and_no_traceback(tmp_path: Path) -> None:
+    """`ftkit launch` does not restart a group that exits with code 2."""
     begun = time.monotonic()
     done = alone(tmp_path, "--min-replicas", 0, FTKIT_ETCD="http://127.0.0.1:1")
     assert done.returncode == 2
