@@ -108,7 +108,7 @@ class StateDiffers(FtkitError):
         super().__init__(
             f"{replica_id} held another state than the others twice in a row, although it healed in between. "
             f"{differing}"
-            "Look for what changes it here alone: faulty memory; another kind of processor; other versions "
+            "Possible causes on this replica: faulty memory; another kind of processor; other versions "
             "of torch or its libraries; torch's GradScaler in place of ftkit's; a learning rate set by a "
             "step that was read before zero_grad(); random numbers in the update; gradients that the script "
             "has put into `.grad`, but not averaged; a part of the state that `state_dict` leaves out, like "

@@ -90,7 +90,7 @@ _NAMES = {
 """The arguments of torchft's manager that have a different name in ftkit."""
 
 _NOT_NEEDED = {
-    "use_async_quorum": "no step asks a server for a quorum",
+    "use_async_quorum": "ftkit does not request a quorum from a server in each step",
     "connect_timeout": "`timeout` covers it",
     "port": "free ports are chosen automatically",
     "heartbeat_interval": "a dead process is detected immediately, and a lost machine after `lease_ttl`",

@@ -106,7 +106,13 @@ def main(argv: list[str] | None = None) -> int:
     args = arguments(argv)
     if args.kinds:
         for name, kind in TABLE.items():
-            when = "with --sync-every" if name in LOCAL else "" if name in DEFAULT else "only when asked for"
+            when = (
+                "with --sync-every"
+                if name in LOCAL
+                else ""
+                if name in DEFAULT
+                else "only if named in --faults"
+            )
             print(f"{name:20} {kind.meaning}{f' ({when})' if when else ''}")
         return 0
     kinds = wanted(args)

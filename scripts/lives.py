@@ -98,7 +98,7 @@ def main() -> int:
             what = live_once(job, rng, lose_etcd=number % 2 == 1)
             took = time.monotonic() - begun
             print(
-                f"life {number + 2}: {what}; from {before} to {job.newest().state} in {took:.1f} s",
+                f"run {number + 2}: {what}; from {before} to {job.newest().state} in {took:.1f} s",
                 flush=True,
             )
     except FtkitError as error:

@@ -167,7 +167,7 @@ class PlainAttention(InnerAttention):
 
 
 def recipe(args: argparse.Namespace) -> trainer.Trainer.Config:
-    """Return torchtitan's debug recipe for Llama 3, without what needs a GPU or a download."""
+    """Return torchtitan's debug recipe for Llama 3, without the parts that need a GPU or a download."""
     parallelism = ParallelismConfig(
         tensor_parallel_degree=args.tensor_parallel,
         pipeline_parallel_degree=args.pipeline_parallel,

@@ -43,7 +43,7 @@ class GradScaler(torch.amp.GradScaler):
         self._passes.share_scale()
         self._committed = False
         self._lost = False
-        """Whether one of several optimizers has lost its step since the last `update`."""
+        """Whether the step of any optimizer has failed to commit since the last `update`."""
         manager.register_state_dict_fn(name, self._load, self.state_dict)
         manager.on_commit(lambda: self._vote(True))
         manager.on_abort(lambda: self._vote(False))

@@ -292,7 +292,7 @@ class Buffers:
     def _broadcast(self) -> None:
         """Send the changing buffers, or review them first if any member asks for that.
 
-        The exchange of requests also keeps members at different places of their scripts from entering
+        The exchange of requests also keeps members at different points in their scripts from entering
         collectives of different sizes, which would crash gloo; the watchdog fails such a step instead.
         """
         own = [int(self.wants_review())]

@@ -183,7 +183,7 @@ class Optimizer(torch.optim.Optimizer):
         if every_step and isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ConfigError(
                 "ReduceLROnPlateau follows a metric: register it with `every_step=False`, and step it "
-                "yourself by a metric that is the same on all replicas"
+                "yourself with a metric that is the same on all replicas"
             )
 
         load: Any = scheduler.load_state_dict
@@ -410,7 +410,7 @@ class Optimizer(torch.optim.Optimizer):
         logger.warning(
             "%s is not wrapped, so step() averages its gradients. ftkit.DistributedDataParallel averages "
             "them during the backward pass, which is faster",
-            "the model" if is_whole else "a part of what is trained",
+            "the model" if is_whole else "a part of the trained parameters",
         )
 
     def _update(self, *args: Any, **kwargs: Any) -> Any:

@@ -274,7 +274,7 @@ class Replica:
     def _see_what_is_trained(self) -> None:
         """Follow a script that freezes and unfreezes parameters.
 
-        The buckets depend only on what is trained now (H4), because a joining replica does not know the
+        The buckets depend only on the trainable parameters (H4), because a joining replica does not know the
         history.
         """
         averaged = self._model.averaged
@@ -371,7 +371,7 @@ class Replica:
 
     @contextmanager
     def _scheduled(self, step: ScheduleStep) -> Iterator[None]:
-        """Take all micro-batches of a pipeline's schedule for one pass, and average when it is through."""
+        """Treat all micro-batches of a pipeline schedule as one pass, and average when it completes."""
         passes, self.pipeline = self._engine.passes, step.ranks
         if step.trains:
             self._manager.start_step()

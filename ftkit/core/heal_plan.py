@@ -57,8 +57,8 @@ def plan(
     held = [s.version for s in quorum.seats] if versions is None else versions
     highest = max(held)
     sources = [r for r, version in zip(ids, held, strict=True) if version == highest]
-    anew = highest == FRESH and init_sync
-    if anew:
+    is_initial_sync = highest == FRESH and init_sync
+    if is_initial_sync:
         sources = sources[:1]
     elif highest > FRESH:
         sources = [r for r in sources if r not in new] or sources

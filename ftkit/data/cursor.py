@@ -324,13 +324,13 @@ class Cursor:
         if not self._habit:
             self._warn_of_equal_samples()
         self.takes, self._least = self._own, None
-        if self._engine.cuts_differ():  # then groups may have different numbers of ranks
+        if self._engine.cuts_differ():  # replica groups may have different numbers of ranks
             self.takes = self._engine.highest(self._own) or self._own
             self._least = self._engine.highest(least_of(self._at_once)) or None
         if habit := self._engine.highest(self._habit):
             self._accumulates = habit == _SEVERAL
             if self._habit:  # otherwise this member has just joined
-                self._habit = habit  # it may have had a gradient when it left out a batch
+                self._habit = habit  # this member may have had a gradient when it skipped a batch
         if known := self._engine.highest(_ANY - self._together):
             self._together = _ANY - known
         own = {

@@ -31,7 +31,7 @@ class EtcdSettings:
 
 
 def etcd_settings(settings: Settings, *, timeout_s: float = 5.0) -> EtcdSettings:
-    """Return the part of a process's settings that says how to reach etcd."""
+    """Return the part of a process's settings that describes the connection to etcd."""
     return EtcdSettings(
         endpoints=settings.etcd,
         ca_cert=settings.etcd_ca_cert or "",

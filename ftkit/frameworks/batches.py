@@ -323,7 +323,7 @@ class Batches(LoaderProxy):
     # -- votes and quorums -----------------------------------------------------------------------------
 
     def _add_position(self) -> None:
-        """Let the vote fail unless all replicas have drawn the same batches."""
+        """Make the vote fail unless all replicas have drawn the same batches."""
         if self._after is not None:
             # The hash of a tuple of integers is the same in all processes.
             self._engine.passes.add_position(hash(self._after) >> 8)

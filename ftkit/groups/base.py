@@ -316,7 +316,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def alltoall_single(
         self, output: torch.Tensor, input: torch.Tensor, received: Sequence[int], sent: Sequence[int]
     ) -> Work:
-        """Send each rank r the next `sent[r]` rows of `input`, and receive `received[r]` from it."""
+        """Send each rank r the next `sent[r]` rows of `input`, and receive `received[r]` rows from it."""
         sizes, options = (list(received), list(sent)), dist.AllToAllOptions()
         return self._launch(lambda backend: backend.alltoall_base(output, input, *sizes, options))
 

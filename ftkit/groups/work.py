@@ -57,7 +57,7 @@ class GroupWork(Work):
         self._owner = owner
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the collective has ended; raise GroupError or Aborted when it has failed."""
+        """Wait until the collective has completed; raise GroupError or Aborted if it has failed."""
         until = None if timeout is None else monotonic() + timeout.total_seconds()
         while True:
             # A collective that completes just after a wait times out is asked again; only its final result
@@ -111,7 +111,7 @@ class GroupWork(Work):
         return future
 
     def result(self) -> list[torch.Tensor]:
-        """Return the output tensors of a collective that has ended."""
+        """Return the output tensors of a completed collective."""
         return self._inner.result()
 
     def synchronize(self) -> None:

@@ -202,7 +202,7 @@ class EtcdWriter:
         if record is None:  # The key belongs to another process, so there is nothing to delete.
             self._post(ev.Held(None, member=False))
             return True
-        assert holder is not None, "another process has our name"
+        assert holder is not None, "another process holds this replica id"
         self._wait_for_name(holder)
         return False
 

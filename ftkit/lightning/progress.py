@@ -92,7 +92,7 @@ def count_updates(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
 
 
 def set_num_batches(trainer: Any, remaining: int | None, planned: float) -> None:
-    """Tell Lightning the length of this epoch, which depends on the number of replicas.
+    """Set Lightning's length of this epoch, which depends on the number of replicas.
 
     `remaining` batches follow the one that was just drawn; None means that the number is unknown. An epoch
     has `planned` batches with the expected number of replicas, and infinitely many if the data is a stream.

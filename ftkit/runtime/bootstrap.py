@@ -162,7 +162,7 @@ class Bootstrap:
         mailbox.check()
         welcome = mailbox.welcome
         if welcome is None and interrupted():
-            raise Left("asked to leave before it had joined the job")
+            raise Left("this replica was asked to leave before it had joined the job")
         if welcome is None:
             raise EtcdUnavailable(
                 f"could not join job {self._settings.job!r} within {self._settings.timeout:g} s (timeout): "

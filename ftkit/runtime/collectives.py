@@ -288,7 +288,7 @@ class Collectives:
         if held and held[-1].last:
             self.collect(held)
 
-    # -- those who change the members ----------------------------------------------------------------
+    # -- membership changes --------------------------------------------------------------------------
 
     def pause(self) -> None:
         """Start no more reductions until `resume` or `fail`; those in flight have failed or soon will."""

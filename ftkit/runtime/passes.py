@@ -158,7 +158,7 @@ class Passes:
         self.by_script += num_elements
 
     def reset_averaged(self, num_elements: float = 0.0) -> None:
-        """Set that count back after ftkit has averaged tensors that are not the script's."""
+        """Reset the count of elements that the script has averaged, to exclude ftkit's own reductions."""
         self.by_script = num_elements
 
     def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:

@@ -28,12 +28,12 @@ def on_device(memory: torch.Tensor) -> bool:
 
 
 def host_buffer(nbytes: int) -> torch.Tensor:
-    """Return host memory to copy to or from a device; pinned where that makes the copy faster."""
+    """Allocate a host buffer for copies to or from a device. It is pinned if CUDA is available."""
     return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=torch.cuda.is_available())
 
 
 def wait_for_device(device: torch.device) -> None:
-    """Return once the work queued so far on the caller's stream of this device is done."""
+    """Wait until the work that is queued on the device's current stream has completed."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
     elif device.type != "cpu":
@@ -41,7 +41,7 @@ def wait_for_device(device: torch.device) -> None:
 
 
 def read_device(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryview]:
-    """Yield bytes `low` to `high` of device memory; a piece is valid until the next one is asked for."""
+    """Yield bytes `low` to `high` of device memory. Each piece is valid until the next is requested."""
     buffer = host_buffer(min(PIECE, high - low))
     for start in range(low, high, PIECE):
         piece = memory[start : min(high, start + PIECE)]
