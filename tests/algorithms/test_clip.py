@@ -26,7 +26,7 @@ def world(tmp_path_factory: pytest.TempPathFactory, etcd_url: str) -> Iterator[W
     ("shard", "shares"), [(cases.shard_by_tensors_and_fsdp, 2), (cases.shard_on_two_meshes, 2)]
 )
 @pytest.mark.slow
-def test_the_norm_is_that_of_one_process(
+def test_the_norm_matches_a_single_process(
     world: World, shard: Callable[..., Any], shares: int, norm_type: float
 ) -> None:
     """torch's function refuses gradients on several meshes."""

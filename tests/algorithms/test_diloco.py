@@ -227,7 +227,7 @@ def test_training_resumes_exactly_from_a_checkpoint(replicas: Replicas, job: str
 
 
 @pytest.mark.slow
-def test_steps_before_a_checkpoint_weigh_nothing_after_it(replicas: Replicas, job: str) -> None:
+def test_steps_before_a_checkpoint_have_no_weight_after_resuming(replicas: Replicas, job: str) -> None:
     """Samples are counted from the start of the process, so inner steps must be too."""
     saved: list[dict[str, object]] = [{}, {}]
 

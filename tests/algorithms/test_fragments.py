@@ -83,7 +83,7 @@ def test_a_parameter_that_requires_a_gradient_must_be_in_an_optimizer() -> None:
         fragments_of(model, model[1].parameters())
 
 
-def test_what_is_not_trained_is_not_averaged() -> None:
+def test_frozen_parameters_are_not_averaged() -> None:
     model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.BatchNorm1d(2))
     (fragment,) = fragments_of(model, model[1].parameters())
     assert fragment.names == ("1.weight", "1.bias")

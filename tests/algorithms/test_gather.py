@@ -84,7 +84,7 @@ def alone(*steps: int) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("loss", [whole_loss, own_loss])
 @pytest.mark.parametrize("wrapped", [True, False])
-def test_gradients_are_those_of_one_process_with_the_whole_batch(
+def test_gradients_match_one_process_with_the_whole_batch(
     replicas: Replicas, loss: Callable[..., torch.Tensor], wrapped: bool
 ) -> None:
     """The replicas have different numbers of rows, and accumulate over two backward passes."""

@@ -29,7 +29,7 @@ def positions(spans: object) -> list[int]:
 
 
 @given(events, st.integers(1, 400))
-def test_each_sample_is_done_once(story: list[tuple[set[str], list[int], int]], total: int) -> None:
+def test_each_sample_is_trained_on_once(story: list[tuple[set[str], list[int], int]], total: int) -> None:
     deal = Deal()
     done: Counter[int] = Counter()
     for members, drawn, wants in story:

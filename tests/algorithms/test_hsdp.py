@@ -29,7 +29,7 @@ def world(tmp_path_factory: pytest.TempPathFactory, etcd_url: str) -> Iterator[W
     [(cases.shard_by_fsdp, 4), (cases.shard_by_tensors_and_fsdp, 2), (cases.shard_on_two_meshes, 2)],
 )
 @pytest.mark.slow
-def test_averages_are_those_of_one_process_with_all_samples(
+def test_averages_match_one_process_with_all_samples(
     world: World, shard: Callable[..., Any], shares: int
 ) -> None:
     for distances in world.run(cases.gradients, shard, shares, (1, 3, 1)):

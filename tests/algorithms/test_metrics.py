@@ -73,7 +73,7 @@ def test_loops_that_are_out_of_step_do_not_stall(
 
 
 @pytest.mark.parametrize("in_step", [True, False])
-def test_a_member_lost_meanwhile_costs_the_others_no_more_than_a_step(
+def test_a_member_lost_between_steps_costs_the_others_at_most_one_step(
     replicas: Replicas, in_step: bool
 ) -> None:
     gone = threading.Event()

@@ -30,7 +30,7 @@ def backward(module: nn.Module, factor: float = 1.0) -> None:
     (module(torch.ones(4, 3)).square().sum() * factor).backward()
 
 
-def test_nothing_moves_unless_the_step_is_committed() -> None:
+def test_nothing_is_updated_unless_the_step_is_committed() -> None:
     manager, module, optimizer = build([False, True])
     scheduler = optim.lr_scheduler.StepLR(optimizer.optimizer, 1, gamma=0.5)
     optimizer.register_scheduler(scheduler)
@@ -52,7 +52,7 @@ def test_nothing_moves_unless_the_step_is_committed() -> None:
     assert not torch.equal(before["weight"], module.weight)
 
 
-def test_it_steps_like_the_wrapped_optimizer() -> None:
+def test_the_wrapper_steps_like_the_wrapped_optimizer() -> None:
     _, module, optimizer = build()
     other = copy.deepcopy(module)
     plain = optim.AdamW(other.parameters(), lr=0.1)
@@ -215,7 +215,7 @@ def test_a_script_may_reset_the_state_and_replace_the_groups() -> None:
     assert optimizer.state[module.weight]["step"] == 1
 
 
-def test_it_exposes_the_wrapped_optimizer() -> None:
+def test_the_wrapper_exposes_the_wrapped_optimizer() -> None:
     _, module, optimizer = build()
     assert isinstance(optimizer, optim.Optimizer)
     assert optimizer.param_groups is optimizer.optimizer.param_groups
@@ -271,7 +271,7 @@ def test_a_grad_scaler_works_as_without_ftkit(
     assert manager.step == 6, "a skipped update is a committed step like any other"
 
 
-def test_the_loss_scale_stays_put_in_a_step_that_is_not_committed() -> None:
+def test_the_loss_scale_is_unchanged_by_a_step_that_is_not_committed() -> None:
     """A failed all-reduce may produce an infinity on only some replicas, whose scales would then differ."""
     (manager,) = World(1).members
     manager.next_votes = [True, False, True]
@@ -299,7 +299,7 @@ def test_the_loss_scale_heals() -> None:
 
 
 @pytest.mark.parametrize("first", ["cpu", torch.device("cpu"), object()])
-def test_a_grad_scaler_without_a_manager_says_what_to_write(first: Any) -> None:
+def test_the_error_for_a_grad_scaler_without_a_manager_shows_the_fix(first: Any) -> None:
     """A ported script may still pass torch's arguments."""
     with pytest.raises(ConfigError, match=r"write GradScaler\(manager"):
         GradScaler(first)

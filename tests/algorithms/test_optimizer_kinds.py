@@ -95,7 +95,7 @@ def closure_of(net, optimizer, x):
         (schedule_free, in_training_mode, True),
     ],
 )
-def test_it_trains_what_one_process_trains_after_a_heal_and_a_lost_step(replicas, make, update, wrapped):
+def test_the_result_matches_one_process_after_a_heal_and_a_lost_step(replicas, make, update, wrapped):
     reference = copy.deepcopy(MODEL)
     optimizer = make(reference.parameters())
     for x in X:

@@ -12,7 +12,7 @@ import ftkit
 from .conftest import DEADLINE_S, Replicas
 
 
-def test_a_replica_joins_where_its_first_optimizer_is_next(replicas: Replicas) -> None:
+def test_a_replica_joins_before_a_step_of_its_first_optimizer(replicas: Replicas) -> None:
     """Otherwise, in a GAN, it would average the gradients of different parameters than its peers."""
     begun, seen = threading.Event(), set[tuple[int, int]]()
 

@@ -111,7 +111,7 @@ def test_only_one_file_uses_undocumented_parts_of_torch() -> None:
     assert private_uses("import torch\ntorch._C.f()")
 
 
-def test_autograd_grad_can_be_told_from_backward() -> None:
+def test_autograd_grad_can_be_distinguished_from_backward() -> None:
     x, seen = torch.ones(1, requires_grad=True), []
     y = x + 1
     y.register_hook(lambda _: seen.append(accumulates_all_gradients()))

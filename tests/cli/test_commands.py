@@ -282,7 +282,7 @@ def test_without_any_etcd_the_error_explains_how_to_start_one() -> None:
     assert "`ftkit launch` start one" in run.stderr
 
 
-def test_a_wrong_setting_is_one_line_and_code_2(start: Start) -> None:
+def test_an_invalid_setting_prints_one_line_and_exits_with_code_2(start: Start) -> None:
     run = start("status", "--etcd", "http://h:1", env={"FTKIT_LEASE_TTL": "soon"})
     assert run.wait() == 2
     assert len(run.err) == 1

@@ -49,7 +49,7 @@ def test_a_healthy_setup_has_no_failures(start: Start, etcd_url: str, job: str) 
 
 
 @pytest.mark.slow
-def test_an_etcd_that_is_not_there_fails_and_the_rest_is_still_checked(start: Start) -> None:
+def test_an_unreachable_etcd_fails_its_check_and_the_other_checks_still_run(start: Start) -> None:
     run = start("doctor", NO_TORCH, "--etcd", "http://127.0.0.1:1")
     assert run.wait() == 1
     assert "FAIL  etcd http://127.0.0.1:1: cannot connect" in run.text
@@ -58,7 +58,7 @@ def test_an_etcd_that_is_not_there_fails_and_the_rest_is_still_checked(start: St
 
 
 @pytest.mark.slow
-def test_one_server_down_of_two_is_found(start: Start, etcd_url: str) -> None:
+def test_an_outage_of_one_of_two_servers_is_detected(start: Start, etcd_url: str) -> None:
     run = start("doctor", NO_TORCH, "--json", "--etcd", f"http://127.0.0.1:1,{etcd_url}")
     assert run.wait() == 1
     found = outcome(run.out)

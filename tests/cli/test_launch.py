@@ -136,7 +136,7 @@ def test_the_ranks_of_a_group_share_a_rendezvous_address(start: Start, script: P
     assert ports[0] != ports[1]
 
 
-def test_a_group_that_fails_is_restarted_and_the_others_go_on(
+def test_a_group_that_fails_is_restarted_and_the_others_continue(
     start: Start, script: Path, tmp_path: Path
 ) -> None:
     write(
@@ -291,7 +291,7 @@ print('done')
     ]
 
 
-def test_a_group_goes_on_without_the_rank_of_a_broken_gpu(start: Start, script: Path) -> None:
+def test_a_group_continues_without_the_rank_of_a_broken_gpu(start: Start, script: Path) -> None:
     write(
         script,
         """
@@ -336,9 +336,7 @@ def test_sigterm_during_imports_is_not_a_failure(start: Start, script: Path) -> 
     assert "ended well" not in run.text
 
 
-def test_launch_says_that_etcd_does_not_answer_and_that_it_does_again(
-    start: Start, script: Path, own_etcd: EtcdServer
-) -> None:
+def test_launch_reports_an_etcd_outage_and_its_end(start: Start, script: Path, own_etcd: EtcdServer) -> None:
     """The groups would report the problem only after importing torch and building their model."""
     write(script, "time.sleep(300)")
     own_etcd.freeze()
@@ -434,7 +432,7 @@ def test_a_rank_that_ignores_sigterm_is_killed_with_its_children(start: Start, s
     assert not [pid for pid in pids(run) if alive(pid)]
 
 
-def test_a_second_signal_does_not_wait_for_the_grace(start: Start, script: Path) -> None:
+def test_a_second_signal_skips_the_grace_period(start: Start, script: Path) -> None:
     run = start("launch", "--groups", 1, "--grace", "600", *NO_ETCD, "--", write(script, STUBBORN))
     eventually(lambda: len(pids(run)) == 2, "all processes")
     run.signal(signal.SIGTERM)

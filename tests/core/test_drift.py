@@ -23,7 +23,7 @@ EVERY = 10
     ],
     ids=["most", "who is behind has no say", "trained longest", "first in the list", "two against two"],
 )
-def test_the_correct_state_is_the_majoritys_and_then_the_longest_trained_members(
+def test_the_majority_state_wins_and_the_longest_trained_member_breaks_a_tie(
     held: list[Held], right: int
 ) -> None:
     """docs/operations.md states this rule."""

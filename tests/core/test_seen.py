@@ -116,7 +116,7 @@ def test_an_unconfirmed_effect_is_repeated_with_backoff() -> None:
     assert times == [0.0, 0.5, 1.5, 3.5, 5.5, 7.5, 9.5, 11.5, 13.5, 15.5, 17.5, 19.5]
     repeat.clear("hold")
     assert repeat.due("hold", "x", 20.0)
-    assert repeat.due("hold", "x", 20.0 + RETRY_S), "what is asked for anew is soon repeated"
+    assert repeat.due("hold", "x", 20.0 + RETRY_S), "an effect that is requested again is soon repeated"
 
 
 NAMES = "abc"

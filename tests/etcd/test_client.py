@@ -26,7 +26,7 @@ def etcd(etcd_url: str) -> Iterator[Etcd]:
         yield etcd
 
 
-def test_what_is_put_can_be_read_listed_and_deleted(etcd: Etcd, job: str):
+def test_a_written_key_can_be_read_listed_and_deleted(etcd: Etcd, job: str):
     first = etcd.put(f"/{job}/a", b"\x00\xff")
     etcd.put(f"/{job}/b", b"2")
     kv = etcd.get(f"/{job}/a")
@@ -147,7 +147,7 @@ class TestFailover:
 
     @pytest.mark.parametrize("how", ["kill", "freeze"])
     @pytest.mark.timing
-    def test_a_put_goes_on_when_a_server_is_lost(self, cluster: EtcdCluster, how: str, job: str):
+    def test_a_put_succeeds_when_a_server_is_lost(self, cluster: EtcdCluster, how: str, job: str):
         """A frozen server is worse than a dead one: its connections stay open and silent."""
         for server in cluster.servers:
             if server.process is None:
@@ -190,7 +190,7 @@ class TestCredentials:
     def settings(self, auth_server: EtcdServer, user: str = "me", password: str = "pw") -> EtcdSettings:
         return EtcdSettings(endpoints=(auth_server.url,), user=user, password=password)
 
-    def test_a_token_that_has_run_out_is_renewed(self, auth_server: EtcdServer):
+    def test_an_expired_token_is_renewed(self, auth_server: EtcdServer):
         """Simple tokens expire after five minutes by default, and training runs longer than that."""
         with Etcd(self.settings(auth_server)) as etcd:
             etcd.put("/ftkit/x", b"1")

@@ -90,7 +90,7 @@ def test_the_server_is_out_of_reach_of_the_terminals_signals(etcd_server):
 
 
 @pytest.mark.usefixtures("own_folder")
-def test_a_server_whose_port_has_been_taken_starts_at_another():
+def test_a_server_whose_port_is_taken_starts_on_another_port():
     """Any process can take a stopped server's port, and that must not make a new job fail."""
     with Embedded() as first:
         before = first.endpoints

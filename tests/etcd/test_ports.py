@@ -12,7 +12,7 @@ def test_a_port_in_use_is_not_free() -> None:
         assert not is_free(server.getsockname()[1])
 
 
-def test_ports_keep_clear_of_outgoing_connections_and_of_each_other() -> None:
+def test_chosen_ports_avoid_outgoing_connections_and_each_other() -> None:
     """The kernel could assign an ephemeral port to any connection before rank 0 listens on it."""
     low, high = ephemeral_range()
     taken: set[int] = set()

@@ -419,7 +419,7 @@ def test_the_global_generator_advances_as_under_ddp():
 
 
 @pytest.mark.parametrize("by_framework", [False, True])
-def test_an_epoch_that_is_cut_short_is_followed_by_the_top_of_the_next(by_framework):
+def test_after_a_truncated_epoch_the_next_epoch_starts_from_its_beginning(by_framework):
     _, expected = case("lightning", "shuffled")
     epoch = 0
     job = Job(LIGHTNING["shuffled"], **({"epoch_of": lambda: epoch} if by_framework else {"restarts": True}))

@@ -181,7 +181,7 @@ def test_members_that_vote_on_different_things_get_an_error_at_once(
 
 
 @pytest.mark.timing
-def test_abort_ends_a_configure_in_which_a_peer_never_comes(store: RendezvousStore, make: Make) -> None:
+def test_abort_interrupts_a_configure_that_a_peer_never_joins(store: RendezvousStore, make: Make) -> None:
     box, aborted, late = make(3, 30)
     threading.Timer(0.2, box.abort, ("no more",)).start()
     aborted.abort("not even begun")

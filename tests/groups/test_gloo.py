@@ -342,7 +342,7 @@ def test_the_error_names_the_peer_that_did_not_join(peers: Peers, store: Rendezv
 
 
 @pytest.mark.timing
-def test_abort_ends_the_wait_for_a_peer_that_never_comes(peers: Peers, store: RendezvousStore) -> None:
+def test_abort_interrupts_the_wait_for_a_peer_that_never_joins(peers: Peers, store: RendezvousStore) -> None:
     (peer,) = peers(1)
     configuring = peer.tell("configure", name="data", store=store.address, prefix="x", rank=0, size=2)
     with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet: it waits, as it should
@@ -392,7 +392,7 @@ def test_abort_ends_a_rendezvous_whose_host_is_gone(peers: Peers, how: signal.Si
 
 
 @pytest.mark.timing
-def test_a_rendezvous_at_a_frozen_host_ends_in_time(peers: Peers) -> None:
+def test_a_rendezvous_at_a_frozen_host_times_out(peers: Peers) -> None:
     """The kernel of a frozen host still accepts the connection, and torch would wait for ever."""
     peer, host = peers(2)
     address = host.ask("host")
@@ -473,7 +473,7 @@ def test_a_forked_child_cannot_harm_its_parents_group(peers: Peers, store: Rende
 
 @pytest.mark.slow
 def test_nothing_leaks_over_many_quorums(peers: Peers) -> None:
-    """Membership changes for weeks on end; a leak of one thread per quorum would end the job."""
+    """A job changes its membership for weeks, so leaking one thread per quorum would crash it."""
     members = peers(2)
     address = members[0].ask("host")
 

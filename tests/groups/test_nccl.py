@@ -220,7 +220,7 @@ threading.Event().wait(60)
 
 
 @pytest.mark.usefixtures("fork_server")
-def test_an_abort_that_hangs_ends_the_process_and_says_why() -> None:
+def test_an_abort_that_hangs_terminates_the_process_with_a_reason() -> None:
     """Nothing else frees the device; a launcher starts the group again."""
     done = subprocess.run([sys.executable, "-c", _HANGING], capture_output=True, text=True, timeout=50)
     assert done.returncode == 1

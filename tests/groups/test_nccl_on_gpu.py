@@ -117,7 +117,7 @@ def one_dies_while_forming(member: Member) -> None:
 
 
 @emulated
-def test_a_death_while_the_communicator_forms_neither_ends_nor_holds_up_the_others(run: Any) -> None:
+def test_a_death_while_the_communicator_forms_neither_crashes_nor_blocks_the_others(run: Any) -> None:
     assert run(one_dies_while_forming) == [True, True, None]
 
 
@@ -134,7 +134,7 @@ def test_an_error_of_the_network_fails_the_group_but_not_the_process(run: Any) -
     assert all(run(the_network_breaks))
 
 
-def test_replicas_on_one_gpu_are_told_what_to_do(tmp_path: Path) -> None:
+def test_replicas_that_share_a_gpu_get_an_error_with_advice(tmp_path: Path) -> None:
     """This happens when a script calls `model.cuda()` and is launched several times on one host."""
     with closing(RendezvousStore()) as store, ThreadPoolExecutor() as pool:
         members = [Member(rank, store.address, tmp_path) for rank in range(2)]

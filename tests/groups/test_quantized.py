@@ -85,7 +85,7 @@ def test_several_pending_sums_complete_in_order() -> None:
         assert found == pytest.approx([0, 2, 4, 6])
 
 
-def test_a_rank_that_has_gone_is_an_error() -> None:
+def test_a_missing_rank_causes_an_error() -> None:
     def reduce(group: ProcessGroupGloo) -> bool:
         if group.rank == 0:
             return True

@@ -117,7 +117,7 @@ def test_a_member_with_a_conflicting_rank_or_size_gets_an_error() -> None:
 
 
 @pytest.mark.parametrize("noise", [b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\1\xc1", b"\0\0\0\2\x91\x01", b"\0"])
-def test_noise_does_no_harm(noise: bytes) -> None:
+def test_random_bytes_do_not_break_the_store(noise: bytes) -> None:
     """Port scanners and misdirected clients must not affect the members."""
     with RendezvousStore() as store:
         with socket.create_connection(split_address(store.address)) as stranger:
@@ -171,7 +171,7 @@ def test_an_invalid_message_closes_only_its_senders_connection(message: tuple) -
             link.finish()
 
 
-def test_messages_nested_too_deep_do_not_break_the_store_down() -> None:
+def test_deeply_nested_messages_do_not_crash_the_store() -> None:
     with RendezvousStore() as store:
         deep = b"\x91" * 900
         with socket.create_connection(split_address(store.address), 10) as stranger:

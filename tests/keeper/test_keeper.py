@@ -110,7 +110,7 @@ def test_forked_children_do_not_hide_their_trainers_death(world: World):
 
 
 @pytest.mark.slow
-def test_training_goes_on_when_a_keeper_dies(world: World):
+def test_training_continues_when_a_keeper_dies(world: World):
     """The ranks start a new keeper that takes over the member key, without an abort or a new quorum."""
     a, b = world.train("a", "b")
     first = b.keeper_pid()

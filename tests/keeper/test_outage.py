@@ -69,7 +69,7 @@ def test_an_etcd_restart_does_not_disturb_training(own_world: World, own_etcd: E
 
 
 @pytest.mark.slow
-def test_an_etcd_frozen_for_longer_than_the_leases_live_costs_no_step(own_world: World, own_etcd: EtcdServer):
+def test_an_etcd_frozen_for_longer_than_the_lease_ttl_costs_no_step(own_world: World, own_etcd: EtcdServer):
     """I7: all leases expire at once, and healthy trainers rewrite their keys."""
     a, b, c = own_world.train("a", "b", "c")
     leases = {own_world.etcd.get(own_world.keys.member_of(n)).lease for n in "abc"}

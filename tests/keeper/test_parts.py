@@ -177,7 +177,7 @@ class TestConfig:
         "layout": ("w 1",),
     }
 
-    def test_equal_settings_agree_whatever_secret_each_would_have_made(self):
+    def test_equal_settings_agree_even_if_the_generated_secrets_differ(self):
         assert difference(own_config(**self.BASE), own_config(**self.BASE)) is None
 
     @pytest.mark.parametrize(
@@ -252,7 +252,7 @@ class TestProgress:
             writer.write(progress)
         return (time.perf_counter() - begun) / 100
 
-    def test_stats_are_per_step_since_the_last_time(self):
+    def test_stats_are_averaged_over_the_steps_since_the_last_report(self):
         before = RankProgress(mark=1, committed=10, compute_s=5.0, wait_s=1.0)
         after = RankProgress(
             mark=9, version=Version(3, 20), phase=StepPhase.VOTING, committed=20, compute_s=7.0, wait_s=2.0
@@ -401,7 +401,7 @@ class TestLiveness:
             child.wait()
         self.wait_until(lambda: len(self.seen) == 3)
 
-    def test_a_process_that_is_not_here_cannot_be_watched(self):
+    def test_a_process_that_is_not_on_this_host_cannot_be_watched(self):
         monitor = self.monitor()
         assert not monitor.add(0, 2**22 + 1)
         assert not monitor.reports(0)

@@ -32,7 +32,7 @@ def test_a_group_starts_immediately() -> None:
     assert machine().tick(0.0) == [Act.SPAWN]
 
 
-def test_the_failure_of_a_rank_ends_the_others_and_restarts_the_group() -> None:
+def test_the_failure_of_a_rank_stops_the_others_and_restarts_the_group() -> None:
     """Each rank holds a shard of the model, so the other ranks cannot continue without it."""
     group = machine(3)
     group.tick(0.0)
@@ -60,7 +60,7 @@ def test_a_rank_that_fails_repeatedly_is_dropped() -> None:
     assert left == [[0, 1, 2], [0, 1, 2], [0, 2], [0, 2]]
 
 
-def test_the_group_ends_with_the_code_of_the_rank_that_failed_first() -> None:
+def test_the_group_exits_with_the_code_of_the_rank_that_failed_first() -> None:
     """The other ranks die from the launcher's SIGTERM, and their code 143 would hide the cause."""
     group = machine(2, max_restarts=0)
     group.tick(0.0)
@@ -78,7 +78,7 @@ def test_ranks_may_finish_one_after_the_other() -> None:
     assert group.exit_code == 0
 
 
-def test_stop_gives_grace_once_and_then_kills() -> None:
+def test_stop_allows_one_grace_period_and_then_kills() -> None:
     group = machine()
     group.tick(0.0)
     assert acts(group.stop(5.0)) == [Act.TERMINATE]

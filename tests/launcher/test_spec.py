@@ -26,7 +26,7 @@ def test_a_module_runs_in_this_interpreter() -> None:
     assert command_line(["-m", "my.train", "x"]) == (sys.executable, "-m", "my.train", "x")
 
 
-def test_anything_else_is_a_command() -> None:
+def test_any_other_program_runs_as_a_command() -> None:
     assert command_line(["sh", "-c", "true"]) == ("sh", "-c", "true")
 
 

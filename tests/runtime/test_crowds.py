@@ -23,7 +23,7 @@ def in_quorum(groups: list[Group], n: int, since: float) -> list[Group]:
 
 @pytest.mark.timeout(2 * START_S + 120)
 @pytest.mark.slow
-def test_five_join_at_once_and_the_spare_one_takes_over(cluster: MakeCluster, etcd_url: str) -> None:
+def test_five_replicas_join_at_once_and_the_spare_takes_over(cluster: MakeCluster, etcd_url: str) -> None:
     """A replica in excess of `max_replicas` waits quietly, and replaces the first replica that fails."""
     c = cluster(etcd_url, max_replicas=5)
     words = ("--period-ms", 30)

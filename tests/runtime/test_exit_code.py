@@ -21,7 +21,7 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("by_name", [False, True])
 @pytest.mark.parametrize(("last", "ended"), [("pass", True), ("sys.exit()", None), ("1 / 0", False)])
-def test_a_module_that_is_run_by_name_ends_as_a_file_does(
+def test_a_module_that_is_run_by_name_exits_like_a_script_file(
     tmp_path: Path, by_name: bool, last: str, ended: bool | None
 ) -> None:
     """A replica that restarts later must know whether training has finished."""

@@ -111,7 +111,7 @@ def ballot_waits(machines: Machines, host: str, peer: str) -> bool:
 
 
 @pytest.mark.slow
-def test_a_vote_that_reached_one_member_only_is_not_trusted_when_that_one_returns(
+def test_a_vote_that_reached_only_one_member_is_not_trusted_when_it_returns(
     cluster: MakeCluster, machines: Machines, tmp_path: Path
 ) -> None:
     """I4: A commits step s in quorum e and is cut off, B commits step s in quorum e + 1: A must heal."""

@@ -196,7 +196,7 @@ def test_a_replica_without_a_quorum_trains_for_one_more_interval(etcd_url: str, 
 
 @pytest.mark.parametrize("bug", ["undo", "twice"])
 @pytest.mark.slow
-def test_the_checks_see_a_bug(etcd_url: str, local: Make, bug: str) -> None:
+def test_the_checks_detect_a_seeded_bug(etcd_url: str, local: Make, bug: str) -> None:
     """L1 and L2: the checks catch a merge that undoes overlapped steps, and updates sent twice."""
     cluster = local(etcd_url)
     group = cluster.start("trainer-0", "--delay", 2, "--rounds", 4, "--bug", bug)

@@ -32,7 +32,9 @@ signal.pause()
 
 
 @pytest.mark.parametrize("words", [["report.py"], ["-m", "report"], ["-c", REPORT]], ids=["file", "-m", "-c"])
-def test_a_forked_process_sees_what_a_cold_one_sees(tmp_path: Path, words: list[str]) -> None:
+def test_a_forked_process_has_the_same_environment_as_a_fresh_process(
+    tmp_path: Path, words: list[str]
+) -> None:
     (tmp_path / "report.py").write_text(REPORT)
 
     def run() -> subprocess.CompletedProcess[str]:

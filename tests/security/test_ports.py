@@ -29,7 +29,7 @@ def test_invalid_input_on_every_port_does_not_affect_a_job(cluster: MakeCluster,
             for sock in harass(address, seed):
                 stack.enter_context(sock)
         c.wait_together(groups, commits=20, since=time.monotonic())
-        assert groups[0].steps()[-1]["epoch"] == quorum, "no quorum has had to be formed anew"
+        assert groups[0].steps()[-1]["epoch"] == quorum, "no new quorum was needed"
         newcomer = c.start("trainer-2")
         c.wait_together([*groups, newcomer], since=time.monotonic())
     assert [g.keeper_pid() for g in groups] == pids[1::2], "no keeper has had to be started again"

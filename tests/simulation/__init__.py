@@ -1,1 +1,1 @@
-"""A deterministic simulation of many members over a fake etcd; see `run.py` for where to begin."""
+"""A deterministic simulation of many members that use a fake etcd. `run.py` is the entry point."""

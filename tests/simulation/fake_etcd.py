@@ -1,8 +1,8 @@
 """A simulated etcd with revisions, transactions, leases, and watches that lag.
 
-The watches of a keeper lag independently, so what one shows may be older than what another shows; inside
-one the order is kept. A request may be lost, its answer may be lost, it may be
-applied twice, or late. Nothing here knows what the values mean.
+The watches of a keeper lag independently, so one watch may show older data than another. Each watch preserves
+the order of its own events. A request may be lost, applied twice or applied late, and its response may be
+lost. This module does not interpret the values.
 """
 
 from __future__ import annotations
@@ -17,39 +17,39 @@ from simulation.world import World
 from ftkit.core import events as ev
 
 FOR_ALL = (("members",), ("epoch",), ("abort", "control"), ("departed", "finished"))
-"""What every keeper watches: with one watch in truth, but here each part may be late on its own."""
+"""The key sections that every keeper watches. A real keeper uses one watch; here each lags separately."""
 
 FOR_PROPOSERS = (("tickets",),)
-"""What only proposers watch, too."""
+"""The key sections that only proposers watch."""
 
 
 class Client(Protocol):
-    """What etcd needs to know of a keeper."""
+    """The interface of a keeper that the simulated etcd uses."""
 
     def linked(self) -> bool:
-        """Whether packets go both ways between the keeper and a serving etcd."""
+        """Return whether etcd is serving and packets pass between it and the keeper in both directions."""
 
     def link_changed(self) -> None:
-        """The connection came or went."""
+        """Handle the loss or the recovery of the connection."""
 
     def lease_lost(self) -> None:
-        """The lease is gone, as the keeper has just found out."""
+        """Handle the discovery that the lease no longer exists."""
 
 
 @dataclass(eq=False)
 class Lease:
-    """Keys that vanish together when nobody keeps them alive."""
+    """A set of keys that are deleted together when their owner stops sending keep-alives."""
 
     owner: Client
     alive: bool = True
     keys: set[str] = field(default_factory=set)
     round: int = 0
-    """Grows with each keep-alive that matters; an expiry scheduled in an older round is void."""
+    """A counter that is incremented to cancel all expiries that have been scheduled so far."""
 
 
 @dataclass(eq=False)
 class Item:
-    """A key's value."""
+    """The value of a key, with its revision and lease."""
 
     value: object
     revision: int
@@ -58,7 +58,7 @@ class Item:
 
 @dataclass
 class Weather:
-    """How badly requests fare; changed by faults for a while."""
+    """The probabilities of the ways in which a request can fail. Faults raise them temporarily."""
 
     lost: float = 0.0
     unanswered: float = 0.0
@@ -73,10 +73,10 @@ def split(key: str) -> tuple[str, str]:
 
 
 class FakeEtcd:
-    """The server."""
+    """The simulated etcd server."""
 
     def __init__(self, world: World, ttl: float) -> None:
-        """Begin empty and serving."""
+        """Create a running server without keys."""
         self.world, self.ttl = world, ttl
         self.revision = 0
         self.cluster = 1
@@ -133,11 +133,11 @@ class FakeEtcd:
     def request(
         self, client: Client, operation: Callable[[], object], done: Callable[[object], None]
     ) -> None:
-        """Carry out an operation in the server, some time later, if luck will have it."""
+        """Run an operation in the server after a delay, unless the request is lost."""
         self.num_requests += 1
         world, weather = self.world, self.weather
         if not client.linked():
-            if world.chance(0.1):  # it sits in a socket's buffer until the network is back
+            if world.chance(0.1):  # The request waits in a socket buffer until the network recovers.
                 world.after(world.between(0.2, 2.5), self._apply, client, operation, None)
             return
         delay = world.rng.expovariate(1 / 0.002)
@@ -172,7 +172,7 @@ class FakeEtcd:
         return lease
 
     def revoke(self, lease: Lease) -> None:
-        """End a lease; its keys vanish."""
+        """Revoke a lease and delete its keys."""
         lease.alive = False
         if lease in self.leases:
             self.leases.remove(lease)
@@ -180,7 +180,7 @@ class FakeEtcd:
             self.delete(key)
 
     def link_changed(self, owner: Client) -> None:
-        """A keeper's connection came or went: its keep-alives arrive from now on, or no longer."""
+        """Resume or stop a keeper's keep-alives after its connection has recovered or failed."""
         owner.link_changed()
         for lease in [x for x in self.leases if x.owner is owner]:
             lease.round += 1
@@ -198,7 +198,7 @@ class FakeEtcd:
             self.tell_lost(lease)
 
     def tell_lost(self, lease: Lease) -> None:
-        """Let the owner find out, if its connection stands; otherwise it will ask when it is back."""
+        """Report a lost lease to its owner if it is connected; otherwise the owner finds out later."""
         self.world.after(self.world.between(0.0, 0.2), self._tell_lost, lease)
 
     def _tell_lost(self, lease: Lease) -> None:
@@ -219,7 +219,7 @@ class FakeEtcd:
         return list({id(s.owner): s.owner for s in self.streams}.values())
 
     def start(self, *, frozen_for: float = 0.0) -> None:
-        """Serve again. A restarted etcd renews all leases; a thawed one finds them expired."""
+        """Resume serving. A restart renews all leases, but a long suspension lets them expire."""
         self.up = True
         for lease in list(self.leases):
             if frozen_for > self.ttl:
@@ -229,7 +229,7 @@ class FakeEtcd:
             self.link_changed(owner)
 
     def wipe(self) -> None:
-        """Lose all data; the cluster is another one."""
+        """Delete all data and change the cluster id."""
         self.kv.clear()
         self.revision = self.world.rng.randrange(3)
         self.cluster += 1
@@ -243,7 +243,7 @@ class FakeEtcd:
 
 
 class Stream:
-    """One watch of one keeper: a listing, then each change in order, always a little late."""
+    """One watch of one keeper. It delivers a listing and then each change in order, with a delay."""
 
     def __init__(
         self, etcd: FakeEtcd, owner: Client, sections: tuple[str, ...], sink: Callable[[ev.Event], None]
@@ -268,11 +268,11 @@ class Stream:
         if self in self.etcd.streams:
             self.etcd.streams.remove(self)
         refreshes, self._refreshes = self._refreshes, []
-        for on_fresh in refreshes:  # nobody waits for what this would have shown
+        for on_fresh in refreshes:  # A closed watch has no further changes to wait for.
             on_fresh()
 
     def relist(self) -> None:
-        """The watch broke and its place is lost: list again, watch from there."""
+        """Restart a broken watch whose revision is lost: list the keys again, and watch from there."""
         self._refreshes += [entry for _, entry in self._queue if not isinstance(entry, ev.Event)]
         self._queue.clear()
         self._open = False
@@ -286,7 +286,7 @@ class Stream:
         if generation != self._generation:
             return
         if not self.owner.linked():
-            return  # `resume` asks again
+            return  # `resume` requests the listing again.
         self._open = True
         kv = self.etcd.kv
         for section in self.sections:
@@ -299,7 +299,7 @@ class Stream:
         self._show_refreshed()
 
     def refresh(self, on_fresh: Callable[[], None]) -> None:
-        """Call `on_fresh` after every change that etcd has made by now has been shown."""
+        """Call `on_fresh` after all changes that etcd has made so far have been delivered."""
         self._refreshes.append(on_fresh)
         self._show_refreshed()
 
@@ -310,7 +310,7 @@ class Stream:
                 self.show(on_fresh)
 
     def show(self, event: ev.Event | Callable[[], None]) -> None:
-        """Queue an event behind those before it."""
+        """Queue an event after all earlier events."""
         if not self._open:
             return
         world = self.etcd.world
@@ -322,7 +322,7 @@ class Stream:
         return self.etcd.world.rng.expovariate(1 / self.lag)
 
     def resume(self) -> None:
-        """The connection is back: go on where it broke."""
+        """Continue the watch from where it stopped, after the connection has recovered."""
         if not self._open:
             self._generation += 1
             self._list_soon()

@@ -1,7 +1,7 @@
-"""Simulated process groups: barriers that complete only while all members are there to take part.
+"""Simulated process groups, whose collectives complete only while all members can take part.
 
-A barrier that completes has completed for everybody; what each member gets to know of it, and when, is
-another matter.
+A collective completes for all members or for none. However, each member learns the result at a different
+time, and some members may get an error instead.
 """
 
 from __future__ import annotations
@@ -30,34 +30,34 @@ class Barrier:
 
 @dataclass
 class Luck:
-    """How often groups fail; changed by faults for a while."""
+    """The probabilities that operations of a process group fail. Faults raise them temporarily."""
 
     vote_split: float = 0.0
-    """A vote's result does not reach a member."""
+    """The probability that the result of a vote does not reach a member."""
     collective: float = 0.0
-    """A collective of the step fails at one member."""
+    """The probability that a gradient collective fails on a member."""
     rendezvous: float = 0.0
     heal: float = 0.0
     update: float = 0.0
-    """The optimizer raises in the middle of its update."""
+    """The probability that the optimizer raises an error in the middle of its update."""
     hits: int = 0
-    """How often any of them struck."""
+    """The number of these failures that have occurred."""
 
 
 class Group:
-    """The process groups of one quorum, seen from all its members at once."""
+    """The process groups of all members of one quorum, modelled as one object."""
 
     def __init__(self, world: World, quorum: Quorum, luck: Luck) -> None:
-        """Nobody has come yet."""
+        """Create a group that no member has joined yet."""
         self.world, self.quorum, self.luck = world, quorum, luck
         self.members: dict[str, Process] = {}
         self.left: set[str] = set()
         self.closed: set[str] = set()
-        """Whose connections are closed, as the others can tell."""
+        """The members whose peers can detect that their connections are closed."""
         self.barriers: dict[Hashable, Barrier] = {}
 
     def arrive(self, kind: Hashable, trainer: Process, ballot: list[int]) -> None:
-        """Take part in a collective; `trainer.on_result` or `on_failure` tells how it ended."""
+        """Join a collective. The outcome is reported through `trainer.on_result` or `on_failure`."""
         self.members[trainer.name] = trainer
         barrier = self.barriers.setdefault(kind, Barrier())
         barrier.arrived[trainer.name] = ballot
@@ -94,7 +94,7 @@ class Group:
         return table.get(what, 0.0)
 
     def leave(self, trainer: Process, *, sockets_close: bool = True) -> None:
-        """Abort: what others wait for can no longer complete; some get an error, the rest only wait."""
+        """Abort a member's collectives. Some of the waiting peers get an error, and the rest keep waiting."""
         self.left.add(trainer.name)
         if not sockets_close:
             return
@@ -104,7 +104,8 @@ class Group:
                 continue
             for name in sorted(barrier.arrived):
                 other = self.members[name]
-                # Votes travel along connections, each of which is closed; gloo tells only neighbours.
+                # All peers in a vote see their connection close, but gloo reports an error only to
+                # neighbours.
                 if other is not trainer and self.world.chance(0.4 if kind[0] == "grads" else 1.0):
                     delay = self.world.between(0.001, 0.01)
                     other.soon(delay, other.on_failure, self, kind, f"{trainer.name} closed its connection")

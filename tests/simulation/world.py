@@ -1,6 +1,6 @@
-"""Virtual time: a queue of events, one source of chance, and the story of what happened.
+"""Virtual time: an event queue, one random number generator, and a trace of the run (the "story").
 
-Knows nothing of members or etcd. Two runs with one seed are equal to the last event.
+This module does not depend on members or etcd. Two runs with the same seed produce identical events.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from typing import Any
 
 
 class Violation(Exception):
-    """An invariant of the design does not hold."""
+    """The error that is raised when an invariant of the design does not hold."""
 
     def __init__(self, invariant: str, what: str) -> None:
-        """Name the invariant (`I1` to `I8`) and say what was seen."""
+        """Record the name of the invariant, such as `I1`, and a description of the violation."""
         super().__init__(f"{invariant}: {what}")
         self.invariant = invariant
 
 
 @dataclass
 class World:
-    """The clock, the queue and the story."""
+    """The virtual clock, the event queue and the trace."""
 
     seed: object = 0
     now: float = 0.0
@@ -37,12 +37,12 @@ class World:
         self._count = 0
 
     def after(self, delay: float, call: Callable[..., None], *args: Any) -> None:
-        """Call something `delay` seconds from now."""
+        """Schedule a call for `delay` seconds from now."""
         self._count += 1
         heapq.heappush(self._heap, (self.now + delay, self._count, call, args))
 
     def run(self, until: float, stop: Callable[[], bool] = lambda: False) -> bool:
-        """Run up to a time, or until `stop` says so after some event; say whether it did."""
+        """Process events up to the time `until`. Return True early if `stop` is true after an event."""
         while self._heap and self._heap[0][0] <= until:
             self.now, _, call, args = heapq.heappop(self._heap)
             self.num_events += 1
@@ -53,35 +53,35 @@ class World:
         return False
 
     def say(self, who: str, what: str, *args: object) -> None:
-        """Add a line to the story."""
+        """Add a line to the trace."""
         if self.keep_story:
             self.story.append((self.now, who, what % args if args else what))
 
     def chance(self, probability: float) -> bool:
-        """Throw a coin; costs no randomness when the answer is certain."""
+        """Return True with the given probability. A probability of zero consumes no random number."""
         return probability > 0 and self.rng.random() < probability
 
     def between(self, low: float, high: float) -> float:
-        """Draw a time."""
+        """Return a uniformly distributed random number between `low` and `high`."""
         return low + (high - low) * self.rng.random()
 
 
 class Pipe:
-    """A connection between two processes of one machine: fast, and first in first out."""
+    """A fast, ordered connection between two processes on one host."""
 
     def __init__(self, world: World) -> None:
-        """Begin empty."""
+        """Create a connection with no messages in flight."""
         self.world = world
         self.slowest = 0.003
         self._due = 0.0
 
     def send(self, call: Callable[..., None], *args: Any) -> None:
-        """Deliver a message: call something a moment from now."""
+        """Deliver a message by scheduling a call after a short delay."""
         self._due = max(self._due, self.world.now + self.world.between(0.0005, self.slowest))
         self.world.after(self._due - self.world.now, call, *args)
 
 
 def tell(story: list[tuple[float, str, str]]) -> str:
-    """Format a story, one line each: when, who, what."""
+    """Format a trace with one line per event: its time, its source and its description."""
     width = max((len(who) for _, who, _ in story), default=0)
     return "\n".join(f"{when:9.3f}  {who:<{width}}  {what}" for when, who, what in story)

@@ -72,7 +72,7 @@ def test_both_sides_exchange_messages_after_authentication(echo: Echo) -> None:
     assert echo.works()
 
 
-def test_the_server_learns_who_has_joined(echo: Echo) -> None:
+def test_the_server_learns_which_client_has_joined(echo: Echo) -> None:
     connect(echo.port, hello=b"it is me").close()
     assert echo.hellos.get(timeout=5) == b"it is me"
 
@@ -114,7 +114,7 @@ def test_a_proof_cannot_be_used_twice(echo: Echo) -> None:
         assert second.recv(10) == b""
 
 
-def test_a_proof_is_good_for_one_side_one_connection_and_one_hello() -> None:
+def test_a_proof_is_valid_for_one_side_one_connection_and_one_hello() -> None:
     proofs = {
         net.prove(token, side, nonces, hello)
         for token in (b"a", b"b")

@@ -359,7 +359,7 @@ def test_a_source_outside_of_the_group_sends_over_http(
     assert here.bytes_sent == 0
 
 
-def test_without_a_group_all_goes_over_http(job: Callable[..., Job], assert_same: Same) -> None:
+def test_without_a_group_all_data_is_sent_over_http(job: Callable[..., Job], assert_same: Same) -> None:
     here = job(2)
     here.members[1].configure(None)
     here.publish(state())

@@ -135,7 +135,7 @@ def test_every_path_asks_for_the_token_first(source: HTTPTransport, path: str) -
     assert get(source, path, Authorization="Basic secret")[0] == 401
 
 
-def test_another_version_is_412_and_none_is_404(source: HTTPTransport) -> None:
+def test_a_wrong_version_returns_412_and_a_missing_state_returns_404(source: HTTPTransport) -> None:
     status, _, body = get(source, "/v1/w/manifest")
     assert (status, json.loads(body)["latest"]) == (412, "v")
     source.withdraw()

@@ -185,7 +185,7 @@ def test_incomplete_shards_or_a_mismatched_destination_are_refused(
         joiner.fetch_shards(shards, "v", {}, deadline_s=60)
 
 
-def test_boxes_are_covered_by_disjoint_ones_and_equal_ones_share_the_work() -> None:
+def test_boxes_are_split_into_disjoint_boxes_and_duplicates_share_the_work() -> None:
     left, right = Box((0, 0), (4, 3)), Box((0, 3), (4, 5))
     wanted = Box((1, 1), (2, 4))
     assert cover(wanted, [left, right], 0) == [(0, Box((1, 1), (2, 2))), (1, Box((1, 3), (2, 2)))]

@@ -160,7 +160,7 @@ def test_a_joiner_that_dies_while_it_serves_is_replaced(
 
 
 @pytest.mark.slow
-def test_joiners_go_on_without_the_source_when_they_hold_all_of_it_together(
+def test_joiners_finish_without_the_source_if_together_they_hold_all_chunks(
     make_transport: Make, make_proxy: Callable[..., Any], wait_until: Wait
 ) -> None:
     """One joiner has the whole state, and the source disappears just after the other joiner has started."""
@@ -244,7 +244,7 @@ def test_joiners_on_a_device_do_not_wait_for_each_other(make_transport: Make) ->
     assert all(torch.equal(into[name].cpu(), state[name]) for name in state)
 
 
-def test_joiners_with_little_to_fetch_or_no_others_do_not_serve(make_transport: Make) -> None:
+def test_joiners_with_little_to_fetch_or_without_peers_do_not_serve(make_transport: Make) -> None:
     source, joiner = make_transport(), make_transport()
     source.publish("v", {"a": torch.ones(3)})
     joiner.fetch([source.address], "v", {}, deadline_s=10, joiners=[joiner.address, "http://127.0.0.1:9"])

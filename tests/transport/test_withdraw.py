@@ -56,7 +56,7 @@ def far(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("snapshot", [False, True])
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_slow_joiner_gets_the_rest_although_training_goes_on(
+def test_a_slow_joiner_gets_the_rest_although_training_continues(
     make_transport: Make, slow: Callable[[HTTPTransport], str], assert_same: Any, snapshot: bool
 ) -> None:
     """The source does not wait for the joiner: `withdraw` takes only as long as a copy."""
@@ -188,7 +188,7 @@ def test_a_response_to_any_client_is_completed_from_the_copy(make_transport: Mak
 
 
 @pytest.mark.parametrize("local", [False, True])
-def test_a_snapshot_is_what_was_published(
+def test_a_snapshot_equals_the_published_state(
     make_transport: Make, assert_same: Any, monkeypatch: pytest.MonkeyPatch, local: bool
 ) -> None:
     monkeypatch.setattr("transport.wire.is_local", lambda sock: local)
