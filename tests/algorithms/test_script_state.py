@@ -44,7 +44,7 @@ def test_state_that_cannot_be_sent_is_reported_before_training(replicas: Replica
         manager.register_state_dict_fn("kept", lambda state: None, lambda: {"folder": Path("out")})
         manager.start_step()
 
-    with pytest.raises(ConfigError, match=r"newcomer: state at kept/folder: .*Path cannot be encoded"):
+    with pytest.raises(ConfigError, match=r"joining replica: state at kept/folder: .*Path cannot be encoded"):
         replicas(2, run)
 
 

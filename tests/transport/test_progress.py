@@ -73,4 +73,4 @@ def test_a_source_below_the_minimum_rate_gets_one_warning_with_its_address(
     warnings = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert len(warnings) == 1
     assert warnings[0].startswith(f"source {slow.address} sends 0.")
-    assert warnings[0].endswith("of version v, less than 1.0 MB/s")
+    assert warnings[0].endswith("of version v, less than the expected 1.0 MB/s")
