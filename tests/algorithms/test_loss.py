@@ -59,6 +59,7 @@ def train(members: int, batch: int, outer: type[Nesterov]) -> float:
 
 @pytest.mark.timeout(400)
 @pytest.mark.slow
+@pytest.mark.extended
 def test_local_training_learns_as_well_as_data_parallel() -> None:
     """The baseline is one replica with all samples, which equals averaging the replicas' gradients."""
     assert train(MEMBERS, BATCH, Nesterov) < 1.04 * train(1, MEMBERS * BATCH, Nesterov)

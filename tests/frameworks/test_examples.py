@@ -19,11 +19,12 @@ PATIENCE_S = 180.0
 @pytest.mark.parametrize(
     ("name", "needs", "num_lines", "num_steps"),
     [
-        pytest.param("forecasting", "pytorch_forecasting", 2, 24, marks=pytest.mark.extended),
-        pytest.param("finetuning", "transformers", 2, 56, marks=pytest.mark.extended),
+        ("forecasting", "pytorch_forecasting", 2, 24),
+        ("finetuning", "transformers", 2, 56),
         ("language_model", "torch", 11, 40),
     ],
 )
+@pytest.mark.extended
 def test_a_replica_is_lost_and_comes_back(
     cluster: Callable[..., Cluster],
     etcd_url: str,

@@ -472,6 +472,7 @@ def test_a_forked_child_cannot_harm_its_parents_group(peers: Peers, store: Rende
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_nothing_leaks_over_many_quorums(peers: Peers) -> None:
     """A job changes its membership for weeks, so leaking one thread per quorum would crash it."""
     members = peers(2)

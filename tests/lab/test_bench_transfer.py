@@ -15,6 +15,7 @@ pytestmark = pytest.mark.usefixtures("fork_server")
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_every_method_reports_its_metrics(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "transfer", "--json", "--sizes", "8", "--reps", "1"]) == 0
     result = json.loads(capsys.readouterr().out)
@@ -44,6 +45,7 @@ def test_a_size_that_does_not_fit_is_skipped_with_a_note(
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_method_that_fails_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "OURS", ("raw1", "carrier pigeon"))
     with pytest.raises(FtkitError, match="carrier pigeon has failed: KeyError"):
