@@ -9,7 +9,8 @@
 #   docker compose up -d --scale trainer=2     # add two replicas; --scale trainer=0 removes them gracefully
 #   docker compose run --rm ftkit status       # or: watch, drain trainer-0, doctor
 #
-# The dashboard is at http://127.0.0.1:8275.
+# The dashboard is at http://127.0.0.1:8275. Every FTKIT_ setting in your shell or in .env reaches the containers, except
+# FTKIT_REPLICA_ID, which must differ between them.
 
 name: ftkit
 
@@ -29,19 +30,53 @@ x-ftkit: &ftkit
   build: .
   init: true
   environment: &settings
-    FTKIT_ETCD: http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
+    FTKIT_ETCD: ${FTKIT_ETCD:-http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379}
     FTKIT_JOB: ${FTKIT_JOB:-compose}
     # After training has finished, new trainers exit at once. To train again, export FTKIT_RUN_ID=2 or run `down -v`.
     FTKIT_RUN_ID: ${FTKIT_RUN_ID:-}
     # The replicas authenticate each other with this token. If it is empty, the first replica generates a token and
     # stores it in etcd, where any client can read it. To set your own: export FTKIT_TOKEN=$(openssl rand -hex 16)
     FTKIT_TOKEN: ${FTKIT_TOKEN:-}
-    FTKIT_MIN_REPLICAS: "1"
+    FTKIT_MIN_REPLICAS: ${FTKIT_MIN_REPLICAS:-1}
     # The first step waits up to a minute for all three trainers. Later steps need only FTKIT_MIN_REPLICAS.
-    FTKIT_EXPECTED_REPLICAS: "3"
+    FTKIT_EXPECTED_REPLICAS: ${FTKIT_EXPECTED_REPLICAS:-3}
     OMP_NUM_THREADS: "1"
     # FTKIT_BIND is not needed. etcd is not on loopback, so each replica listens on and advertises the address of the
     # interface that reaches etcd, which is the container's address.
+    # The remaining settings are passed on as they are. An empty variable counts as not set.
+    FTKIT_ETCD_CA_CERT: ${FTKIT_ETCD_CA_CERT:-}
+    FTKIT_ETCD_CERT: ${FTKIT_ETCD_CERT:-}
+    FTKIT_ETCD_KEY: ${FTKIT_ETCD_KEY:-}
+    FTKIT_ETCD_USER: ${FTKIT_ETCD_USER:-}
+    FTKIT_GROUP_RANK: ${FTKIT_GROUP_RANK:-}
+    FTKIT_GROUP_WORLD_SIZE: ${FTKIT_GROUP_WORLD_SIZE:-}
+    FTKIT_MASTER_ADDR: ${FTKIT_MASTER_ADDR:-}
+    FTKIT_MASTER_PORT: ${FTKIT_MASTER_PORT:-}
+    FTKIT_ALONE: ${FTKIT_ALONE:-}
+    FTKIT_MAX_REPLICAS: ${FTKIT_MAX_REPLICAS:-}
+    FTKIT_BIND: ${FTKIT_BIND:-}
+    FTKIT_ADVERTISE: ${FTKIT_ADVERTISE:-}
+    FTKIT_TIMEOUT: ${FTKIT_TIMEOUT:-}
+    FTKIT_COLLECTIVE_TIMEOUT: ${FTKIT_COLLECTIVE_TIMEOUT:-}
+    FTKIT_RENDEZVOUS_TIMEOUT: ${FTKIT_RENDEZVOUS_TIMEOUT:-}
+    FTKIT_HEAL_TIMEOUT: ${FTKIT_HEAL_TIMEOUT:-}
+    FTKIT_TRANSPORT: ${FTKIT_TRANSPORT:-}
+    FTKIT_HEAL_RATE_FLOOR: ${FTKIT_HEAL_RATE_FLOOR:-}
+    FTKIT_JOIN_TIMEOUT: ${FTKIT_JOIN_TIMEOUT:-}
+    FTKIT_GATHER_WINDOW: ${FTKIT_GATHER_WINDOW:-}
+    FTKIT_LEASE_TTL: ${FTKIT_LEASE_TTL:-}
+    FTKIT_SUSPECT_GRACE: ${FTKIT_SUSPECT_GRACE:-}
+    FTKIT_FREEZE_GRACE: ${FTKIT_FREEZE_GRACE:-}
+    FTKIT_OUTAGE_GRACE: ${FTKIT_OUTAGE_GRACE:-}
+    FTKIT_TAKEOVER_AFTER: ${FTKIT_TAKEOVER_AFTER:-}
+    FTKIT_QUORUM_TIMEOUT: ${FTKIT_QUORUM_TIMEOUT:-}
+    FTKIT_PROGRESS_TIMEOUT: ${FTKIT_PROGRESS_TIMEOUT:-}
+    FTKIT_MAX_RETRIES: ${FTKIT_MAX_RETRIES:-}
+    FTKIT_INIT_SYNC: ${FTKIT_INIT_SYNC:-}
+    FTKIT_DIGEST_EVERY: ${FTKIT_DIGEST_EVERY:-}
+    FTKIT_KEEPER_LOG: ${FTKIT_KEEPER_LOG:-}
+    FTKIT_STATS_INTERVAL: ${FTKIT_STATS_INTERVAL:-}
+    FTKIT_DEBUG: ${FTKIT_DEBUG:-}
 
 x-trainer: &trainer
   <<: *ftkit

@@ -176,7 +176,7 @@ def test_names_may_be_long_and_non_ascii():
 @pytest.mark.parametrize(
     ("variable", "bad"),
     [
-        ("FTKIT_TIMEOUT", "1 h"),
+        ("FTKIT_TIMEOUT", "1 week"),
         ("FTKIT_TIMEOUT", "nan"),
         ("FTKIT_TIMEOUT", "inf"),
         ("FTKIT_TIMEOUT", "0"),
@@ -187,7 +187,7 @@ def test_names_may_be_long_and_non_ascii():
         ("FTKIT_LEASE_TTL", "1"),
         ("FTKIT_PROGRESS_TIMEOUT", "0"),
         ("FTKIT_MAX_RETRIES", "0"),
-        ("FTKIT_INIT_SYNC", "yes"),
+        ("FTKIT_INIT_SYNC", "maybe"),
         ("FTKIT_KEEPER_LOG", "LOUD"),
         ("FTKIT_BIND", "127.0.0.1:80"),
         ("FTKIT_ADVERTISE", "0.0.0.0"),

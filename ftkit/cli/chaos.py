@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING
 
 from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
 from ftkit.config import add_arguments as add_settings
+from ftkit.config import argument
+from ftkit.config.values import read_duration
 from ftkit.errors import ConfigError
 from ftkit.lab.faults.kinds import FROM_OUTSIDE, TABLE
 from ftkit.lab.faults.plan import Fault, plan
@@ -43,8 +45,20 @@ def add_plan(parser: argparse.ArgumentParser, default_faults: str) -> None:
     add(
         "--seed", type=int, default=0, help="seed for the targets, kinds and times of the faults (default: 0)"
     )
-    add("--seconds", type=float, default=60.0, metavar="S", help="how long to inject faults (default: 60)")
-    add("--every", type=float, default=5.0, metavar="S", help="mean time between two faults (default: 5)")
+    add(
+        "--seconds",
+        type=argument(read_duration),
+        default=60.0,
+        metavar="S",
+        help="how long to inject faults (default: 60)",
+    )
+    add(
+        "--every",
+        type=argument(read_duration),
+        default=5.0,
+        metavar="S",
+        help="mean time between two faults (default: 5)",
+    )
     add(
         "--faults",
         metavar="KIND,KIND",

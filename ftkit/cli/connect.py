@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from ftkit.config import Settings, child_environment
+from ftkit.config import Settings, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.errors import ConfigError
 from ftkit.etcd.settings import etcd_settings
@@ -39,9 +39,7 @@ def settle(args: argparse.Namespace) -> Settings:
 
 def names_etcd(args: argparse.Namespace) -> bool:
     """Return True if a flag or variable specifies an etcd. Otherwise `ftkit launch` starts its own."""
-    environ = child_environment()
-    variables = ("FTKIT_ETCD", "ETCDCTL_ENDPOINTS")
-    return bool(args.etcd) or any(environ.get(name, "").strip() for name in variables)
+    return bool(args.etcd) or is_set("etcd")
 
 
 def open_etcd(settings: Settings, *, timeout_s: float = 3.0) -> Etcd:

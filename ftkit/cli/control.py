@@ -18,6 +18,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.config import argument
+from ftkit.config.values import read_duration
 from ftkit.core.model import Control, Record
 from ftkit.dashboard.job import Job, decode, read
 from ftkit.errors import ConfigError, EtcdUnavailable, FtkitError
@@ -37,7 +39,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags that all requests share."""
     parser.add_argument("replica", help="the replica group's id, e.g. trainer-1 (see ftkit status)")
     text = "how long to wait; an unacknowledged request is then withdrawn (default: 30)"
-    parser.add_argument("--timeout", dest="wait_s", type=float, default=30.0, metavar="S", help=text)
+    parser.add_argument(
+        "--timeout", dest="wait_s", type=argument(read_duration), default=30.0, metavar="S", help=text
+    )
     parser.add_argument("--wait", action="store_true", help="also wait until the group has left the job")
     text = "wait until the group has been restarted by its launcher and trains again (for rolling restarts)"
     parser.add_argument("--wait-back", action="store_true", help=text)

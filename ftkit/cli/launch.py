@@ -33,7 +33,7 @@ from ftkit.config import (
     child_environment,
 )
 from ftkit.config import add_arguments as add_settings
-from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
+from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd
 from ftkit.launcher.group import EARLY_RESTARTS
@@ -140,7 +140,7 @@ def run(args: argparse.Namespace) -> int:
         look = _status_command(settings, url)
         notices.line("ftkit", f"job {settings.job} on {url}; check its status with: {look}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
-        notices.line("ftkit", f"starting {groups} of {spec.num_ranks} rank(s): {' '.join(spec.argv)}")
+        notices.line("ftkit", f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
         return Supervisor(
             spec,
             env=environ,

@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from functools import partial
 from types import ModuleType
 
-from ftkit.config import child_environment
+from ftkit.config import debugging
+from ftkit.config.values import without_secrets
 from ftkit.errors import ConfigError, EtcdError, FtkitError
 
 OVERVIEW = """\
@@ -80,13 +81,13 @@ def _refuse(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> None:
     flags = [flag for action in parser._actions for flag in action.option_strings]
     close = difflib.get_close_matches(unknown[0].partition("=")[0], flags, n=1)
     meant = f"did you mean {close[0]}?" if close else f"see {parser.prog} --help"
-    parser.error(f"unrecognized arguments: {' '.join(unknown)}; {meant}")
+    parser.error(f"unrecognized arguments: {without_secrets(unknown)}; {meant}")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit code."""
     words = list(sys.argv[1:] if argv is None else argv)
-    debug = bool(child_environment().get("FTKIT_DEBUG")) or words[:1] == ["--debug"]
+    debug = debugging() or words[:1] == ["--debug"]
     try:
         return _run(words, debug)
     except FtkitError as error:

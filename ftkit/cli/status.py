@@ -19,6 +19,8 @@ import time
 import msgspec
 
 from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.config import argument
+from ftkit.config.values import read_duration
 from ftkit.dashboard.job import names_of_jobs, read
 from ftkit.dashboard.report import Dater, report
 from ftkit.dashboard.text import render
@@ -37,7 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_json(parser)
     parser.add_argument(
         "--watch",
-        type=float,
+        type=argument(read_duration),
         nargs="?",
         const=2.0,
         metavar="S",

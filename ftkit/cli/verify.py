@@ -14,6 +14,8 @@ from pathlib import Path
 
 import msgspec
 
+from ftkit.config import argument
+from ftkit.config.values import read_duration
 from ftkit.errors import ConfigError
 from ftkit.lab.history import read
 from ftkit.lab.oracle.judge import as_text, judge
@@ -34,7 +36,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit verify`."""
     parser.add_argument("folder", type=Path, metavar="DIR", help="where the trainers' *.jsonl files are")
     parser.add_argument(
-        "--max-pause", type=float, metavar="S", help="longest time between two commits (default: any)"
+        "--max-pause",
+        type=argument(read_duration),
+        metavar="S",
+        help="longest time between two commits (default: any)",
     )
     parser.add_argument(
         "--min-replicas", type=int, default=1, metavar="N", help="minimum members per commit (default: 1)"

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.config import argument
+from ftkit.config.values import read_duration
 from ftkit.dashboard.text import clock
 from ftkit.dashboard.timeline import Moment, Timeline
 from ftkit.errors import ConfigError
@@ -42,7 +44,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--history", type=int, default=10, metavar="N", help="past quorums to show first (default: 10)"
     )
     parser.add_argument("--tickets", action="store_true", help="also show requests to join a new quorum")
-    parser.add_argument("--for", dest="for_s", type=float, metavar="S", help="exit after S seconds")
+    parser.add_argument(
+        "--for", dest="for_s", type=argument(read_duration), metavar="S", help="exit after S seconds"
+    )
     add_connection(parser)
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import difflib
 import logging
 import os
 import socket
@@ -20,7 +19,8 @@ from typing import Any
 from ftkit.compat.settings import DeprecatedSettingsNames
 from ftkit.config import values
 from ftkit.config.checks import clashes
-from ftkit.config.run import run_of
+from ftkit.config.environment import cleaned, unknown_variables
+from ftkit.config.run import LAUNCH_TIME, run_of
 from ftkit.config.values import Reader
 from ftkit.core.model import Policy, Run
 from ftkit.errors import ConfigError
@@ -31,6 +31,8 @@ LAUNCH_NEWS = "FTKIT_LAUNCH_NEWS"
 """The variable that names the pipe from which `ftkit launch` reads the status of its groups."""
 REPLICA_INDEX = "FTKIT_REPLICA_INDEX"
 """The variable in which `ftkit launch` gives each replica group its index, for use by the script."""
+DEBUG = "FTKIT_DEBUG"
+"""The variable that makes the `ftkit` command show tracebacks and debug logs."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -184,7 +186,7 @@ class Settings(DeprecatedSettingsNames):
         "replicas that ask to join within this time are admitted together", values.seconds(), 0.1
     )
     lease_ttl: int = _setting(
-        "time after which a member's lease expires without a keep-alive", values.whole(2), 5
+        "time after which a member's lease expires without a keep-alive", values.whole_seconds(2), 5
     )
     suspect_grace: float = _setting(
         "a member whose lease has expired is evicted when a collective makes no progress for this long",
@@ -240,10 +242,14 @@ class Settings(DeprecatedSettingsNames):
 
         Raise one `ConfigError` that lists all problems.
         """
-        environ = os.environ if environ is None else environ
+        environ = cleaned(os.environ if environ is None else environ)
         known = {field.name: field for field in FIELDS}
         problems = [values.unknown(name, known) for name in explicit if name not in known]
-        _warn_of_misspelled(environ)
+        variables = [field.variables[0] for field in FIELDS]
+        for message in unknown_variables(
+            environ, variables, (LAUNCH_NEWS, LAUNCH_TIME, REPLICA_INDEX, DEBUG)
+        ):
+            logger.warning("%s", message)
         found: dict[str, Any] = {}
         origin: dict[str, str] = {}
         for field in FIELDS:
@@ -254,8 +260,8 @@ class Settings(DeprecatedSettingsNames):
             try:
                 found[field.name] = field.read(raw)
             except ValueError as error:
-                shown = "" if field.secret else f"={raw if isinstance(raw, str) else repr(raw)}"
-                problems.append(values.without_password(f"{origin[field.name]}{shown}: {error}"))
+                text = values.without_password(raw if isinstance(raw, str) else repr(raw))
+                problems.append(f"{origin[field.name]}{'' if field.secret else '=' + text}: {error}")
                 found[field.name] = field.default
         found["etcd_user"] = values.add_password(found["etcd_user"], environ.get("ETCDCTL_PASSWORD"))
         if not problems:  # values that could not be parsed cannot be compared
@@ -362,7 +368,18 @@ def restart_count() -> int:
 
 def own_run(run_id: str | None) -> Run:
     """Return the run that this process belongs to, according to its launcher."""
-    return run_of(os.environ, run_id)
+    return run_of(cleaned(os.environ), run_id)
+
+
+def debugging() -> bool:
+    """Return whether `FTKIT_DEBUG` asks for tracebacks and debug logs."""
+    return values.plain(os.environ.get(DEBUG, "")).lower() not in ("", *values.NO)
+
+
+def is_set(name: str) -> bool:
+    """Return whether an environment variable gives a value for a setting."""
+    field = next(field for field in FIELDS if field.name == name)
+    return _lookup(field, {}, cleaned(os.environ))[0] is not None
 
 
 def launch_news() -> tuple[str, str]:
@@ -377,22 +394,15 @@ def lightning_seed() -> int:
 
 def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, str]) -> tuple[object, str]:
     """Return the raw value of a setting and its origin. An empty variable counts as not set."""
-    if explicit.get(field.name) is not None:
-        return explicit[field.name], field.name
+    given = explicit.get(field.name)
+    if given is not None:
+        return values.plain(given) if isinstance(given, str) and not field.secret else given, field.name
     for variable in field.variables:
-        text = environ.get(variable, "").strip()
+        text = environ.get(variable, "")
+        text = values.trim(text) if field.secret else values.plain(text)
         if text:
             return text, variable
     return None, ""
-
-
-def _warn_of_misspelled(environ: Mapping[str, str]) -> None:
-    """Warn about variables that look like misspelled settings. They may belong to another program."""
-    known = [field.variables[0] for field in FIELDS]
-    for name in environ:
-        close = difflib.get_close_matches(name, known, n=1, cutoff=0.85) if name.startswith("FTKIT_") else []
-        if close and name not in (*known, REPLICA_INDEX):
-            logger.warning("there is no setting %s; did you mean %s?", name, close[0])
 
 
 def _derive(found: dict[str, Any]) -> None:
@@ -439,12 +449,14 @@ def argument(read: Reader, *, secret: bool = False) -> Reader:
     """Return an argparse converter that reports why a value is invalid."""
 
     def convert(text: object) -> object:
+        if isinstance(text, str) and not secret:
+            text = values.plain(text)
         try:
             value = read(text)
             # None means not given, but `off` must override the variable.
             return text if value is None else value
         except ValueError as error:
-            shown = "the value" if secret else repr(text)
-            raise argparse.ArgumentTypeError(values.without_password(f"{shown}: {error}")) from None
+            shown = "the value" if secret else repr(values.without_password(str(text)))
+            raise argparse.ArgumentTypeError(f"{shown}: {error}") from None
 
     return convert

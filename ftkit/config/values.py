@@ -15,6 +15,7 @@ import re
 import socket
 from collections.abc import Callable, Iterable
 from datetime import timedelta
+from decimal import Decimal
 from urllib.parse import urlsplit
 
 logger = logging.getLogger(__name__)
@@ -28,7 +29,40 @@ EMBEDDED = "embedded"
 WILDCARDS = ("0.0.0.0", "::")
 MAX_NAME = 100
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
-OFF = ("off", "none", "never")
+YES = ("1", "true", "yes", "y", "on")
+NO = ("0", "false", "no", "n", "off")
+OFF = ("off", "none", "never", "no", "false")
+
+_PADDING = re.compile(r"\A[\s\ufeff\u200b]+|[\s\ufeff\u200b]+\Z")
+_QUOTES = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019"}
+_UNITS = {
+    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), Decimal("0.001")),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), Decimal(1)),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), Decimal(60)),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), Decimal(3600)),
+    **dict.fromkeys(("d", "day", "days"), Decimal(86400)),
+}
+_AMOUNT = re.compile(r"(\d+(?:\.\d*)?|\.\d+) *([a-z]+) *")
+_SECRET_WORD = "(?:pass|pwd|token|secret|user)"
+
+
+def trim(text: str) -> str:
+    """Remove whitespace, line ends and byte order marks from both ends of a text."""
+    return _PADDING.sub("", text)
+
+
+def unquote(text: str) -> str:
+    """Trim a text and remove one pair of enclosing quotes. The text between the quotes is kept as it is."""
+    text = trim(text)
+    closing = _QUOTES.get(text[:1])
+    return text[1:-1] if closing and text.find(closing, 1) == len(text) - 1 else text
+
+
+def plain(text: str) -> str:
+    """Remove all enclosing quotes and padding, so that a value is the same however often it is passed on."""
+    while (inner := unquote(text)) != text:
+        text = inner
+    return text
 
 
 def read_text(raw: object) -> str:
@@ -63,6 +97,7 @@ def read_name(raw: object) -> str:
 def read_file(raw: object) -> str:
     """Read the path of a file that this process may read."""
     path = os.fspath(raw) if isinstance(raw, os.PathLike) else read_text(raw)
+    path = os.path.expanduser(path)  # Only a shell expands `~`; an env file does not.
     try:
         with open(path, "rb"):
             return str(path)
@@ -79,14 +114,13 @@ def read_host(raw: object) -> str:
 
 
 def read_bool(raw: object) -> bool:
-    """Read a boolean: 0, 1, true or false."""
+    """Read a boolean: 1, true, yes or on, or their opposites."""
     if isinstance(raw, bool):
         return raw
-    known = {"1": True, "true": True, "0": False, "false": False}
-    try:
-        return known[str(raw).lower()]
-    except KeyError:
-        raise ValueError("must be one of 0, 1, true, false") from None
+    text = str(raw).lower()
+    if text not in (*YES, *NO):
+        raise ValueError("must be one of 1, 0, true, false, yes, no, on, off")
+    return text in YES
 
 
 def one_of(*names: str, refusal: str = "") -> Reader:
@@ -118,13 +152,29 @@ def whole(least: int, most: int | None = None) -> Reader:
     return read
 
 
+def read_duration(raw: object) -> float:
+    """Read a duration in seconds from a number, a `timedelta`, or a text with units such as `1h30m`."""
+    if isinstance(raw, timedelta):
+        return raw.total_seconds()
+    if isinstance(raw, str):
+        amounts = _AMOUNT.findall(raw.lower())
+        if amounts and not _AMOUNT.sub("", raw.lower()) and all(unit in _UNITS for _, unit in amounts):
+            raw = float(sum(Decimal(number) * _UNITS[unit] for number, unit in amounts))
+    return _number(raw, "a number of seconds, or a duration such as 500ms, 5s, 10m or 1h")
+
+
+def whole_seconds(least: int) -> Reader:
+    """Return a reader of durations that are a whole number of seconds, and at least `least`."""
+    return lambda raw: whole(least)(read_duration(raw))
+
+
 def seconds(above: float | None = None, *, or_off: bool = False) -> Reader:
     """Return a reader of durations in seconds, which must exceed `above`. `or_off` also allows None."""
 
     def read(raw: object) -> float | None:
         if or_off and isinstance(raw, str) and raw.lower() in OFF:
             return None
-        number = raw.total_seconds() if isinstance(raw, timedelta) else _number(raw, "a number of seconds")
+        number = read_duration(raw)
         if number < 0 or (above is not None and number <= above):
             raise ValueError("must not be negative" if above is None else f"must be greater than {above:g}")
         return number
@@ -137,7 +187,9 @@ def read_endpoints(raw: object) -> tuple[str, ...]:
     parts = raw.split(",") if isinstance(raw, str) else raw
     if not isinstance(parts, (list, tuple)) or not all(isinstance(part, str) for part in parts):
         raise ValueError("must be a comma list of URLs")
-    texts = [part.strip() for part in parts if part.strip()]
+    if any("@" in part for part in parts):  # This comes first, because a password may contain a comma.
+        raise ValueError("must not contain a user or password; give them as etcd_user")
+    texts = [plain(part) for part in parts if plain(part)]
     if not texts:
         raise ValueError("must name at least one URL")
     if EMBEDDED in texts:
@@ -173,9 +225,24 @@ def write(value: object) -> str:
     return ",".join(value) if isinstance(value, (list, tuple)) else str(value)
 
 
-def without_password(message: str) -> str:
-    """Remove the user and password from any URL in a message."""
-    return re.sub("//.*@", "//***@", message)
+def without_password(text: str) -> str:
+    """Mask the user and password of a URL, with or without a scheme, and any secret in its query."""
+    text = re.sub(r"(?s)\A(\w+://)?.*@", r"\1***@", text)
+    return re.sub(rf"(?is)({_SECRET_WORD}\w*=).*", r"\1***", text)
+
+
+def without_secrets(words: Iterable[str]) -> str:
+    """Format a command line for a message, and mask the passwords and tokens in it."""
+    flag = r"(?i)--?[\w-]*(?:password|passwd|[-_]pass|pwd|token|secret|user|api[-_]key)"
+    shown, secret = [], False
+    for word in words:
+        name, equals, value = word.partition("=") if word.startswith("-") else ("", "", word)
+        if secret or (equals and re.fullmatch(flag, name)):
+            shown.append("***" if secret else f"{name}=***")
+        else:
+            shown.append(name + equals + (without_password(value) if re.search(":.*@", value) else value))
+        secret = re.fullmatch(flag, word) is not None
+    return " ".join(shown)
 
 
 def unknown(name: str, known: Iterable[str]) -> str:
@@ -246,13 +313,11 @@ def _endpoint(text: str) -> str:
     try:
         url = urlsplit(text if separator else f"//{text}")
         host, port = url.hostname, url.port
-    except ValueError as error:
-        raise ValueError(f"{text!r} is not a URL: {error}") from None
-    if url.username is not None:
-        raise ValueError("must not contain a user or password; give them as etcd_user")
+    except ValueError:
+        raise ValueError(f"{without_password(text)!r} is not a URL with a valid host and port") from None
     more = url.path not in ("", "/") or url.query or url.fragment or any(c.isspace() for c in text)
     if not host or port == 0 or more or (separator and scheme.lower() not in ("http", "https")):
-        raise ValueError(f"{text!r} is not of the form http://host:port")
+        raise ValueError(f"{without_password(text)!r} is not of the form http://host:port")
     name = f"[{host}]" if ":" in host else host
     return f"{scheme.lower() + separator if separator else ''}{name}:{port or DEFAULT_PORT}"
 
