@@ -4,7 +4,7 @@ The command reads the JSON lines that `scripts/train_lm.py --log-jsonl DIR` writ
 checks that each version has exactly one state, that committed steps increase by one, that quorum ids only
 increase, that no replica committed in a superseded quorum, that each sample was used once per epoch, that no
 survivor exited with an error, and that no pause was too long. A check whose data (hashes, samples) is missing
-from the logs is reported as not checked.
+from the logs is reported as not checked. A member whose log is missing is a failure.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ exit code: 0 if all checks passed, 1 if a check failed or no step was committed.
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit verify`."""
-    parser.add_argument("folder", type=Path, metavar="DIR", help="where the trainers' *.jsonl files are")
+    text = "the trainers' logs: files, or folders that are searched with their subfolders"
+    parser.add_argument("paths", type=Path, nargs="+", metavar="PATH", help=text)
     parser.add_argument(
         "--max-pause",
         type=argument(read_duration),
@@ -50,10 +51,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Check the logs and print the verdict."""
-    if not args.folder.is_dir():
-        raise ConfigError(f"{args.folder} is not a folder; it should hold the *.jsonl files of the trainers")
+    for path in args.paths:
+        if not path.exists():
+            raise ConfigError(f"{path} does not exist; give the files or folders with the trainers' logs")
     verdict = judge(
-        read(args.folder), max_pause_s=args.max_pause, min_replicas=args.min_replicas, strict=args.strict
+        read(*args.paths), max_pause_s=args.max_pause, min_replicas=args.min_replicas, strict=args.strict
     )
     print(msgspec.json.encode(verdict).decode() if args.json else as_text(verdict))
     return 0 if verdict.ok else 1

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ftkit.core.model import Version
-from ftkit.lab.journal import HARM, TORN, UNREADABLE, Line, Tail
+from ftkit.lab.collected import collect
+from ftkit.lab.journal import HARM, TORN, UNREADABLE, Line
 
 
 @dataclass(slots=True, eq=False)
@@ -58,7 +59,9 @@ class Life:
 class History:
     """The contents of all journals that have been read so far."""
 
-    def __init__(self, lines: Iterable[Line] = ()) -> None:
+    def __init__(self, lines: Iterable[Line] = (), *, one_clock: bool = True) -> None:
+        self.one_clock = one_clock
+        """Whether all processes ran on one host, so that their times can be compared."""
         self.lives: list[Life] = []
         self.faults: list[Line] = []
         """The injected faults, in chronological order."""
@@ -164,6 +167,6 @@ class History:
         return found
 
 
-def read(folder: Path) -> History:
-    """Read the journals of a finished run into a history."""
-    return History(Tail(folder).poll(ended=True))
+def read(folder: Path, *more: Path) -> History:
+    """Read the journals of a finished run, from folders or files of any number of hosts, into a history."""
+    return History(collect([folder, *more]), one_clock=False)

@@ -120,6 +120,10 @@ def nothing_drawn(files: Files) -> None:
     rows.remove(find(files, drawn("b", 2)))
 
 
+def a_log_missing(files: Files) -> None:
+    del files["b.0.jsonl"]
+
+
 def an_error_at_the_end(files: Files) -> None:
     find(files, lambda r: r["type"] == "end" and r["replica"] == "b")["error"] = "StepFailed('b: gave up')"
 
@@ -172,6 +176,7 @@ SEEDED = [
         "survivors never end with an error",
         "b (pid 2) exited without an `end` line",
     ),
+    (a_log_missing, "every member has a log", "b is a member of quorum 1, but its log is missing"),
     (a_long_wait, "waits are bounded", "a waited 9.5 s"),
     (a_lonely_commit, "at least 2 members", "step 3 is committed by 1 members"),
 ]

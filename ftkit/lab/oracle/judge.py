@@ -37,6 +37,7 @@ def judge(
         data = [samples_once(history)]
     outcomes = (
         protocol.readable(history),
+        protocol.members_logged(history),
         protocol.one_state_per_version(history),
         protocol.steps_rise_by_one(history),
         protocol.quorums_rise(history),

@@ -14,6 +14,9 @@ from ftkit.lab.history import History
 from ftkit.lab.journal import TORN, Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
+UNLOGGED_STEPS = 2
+"""The number of steps at the end of a quorum that a member may contribute to, and die before it logs them."""
+
 
 def readable(history: History) -> Outcome:
     """Check that all journal lines parse. A line truncated by a crash is allowed: nothing relied on it."""
@@ -25,6 +28,47 @@ def readable(history: History) -> Outcome:
             check.complain(cut, f"unreadable: {cut.error}")
     what = f"lines of {len(history.files)} files, {len(history.lives)} processes"
     return check.outcome(history.num_lines, what + (f", {torn} torn" if torn else ""), "the log is empty")
+
+
+def members_logged(history: History) -> Outcome:
+    """Check that every rank of every member has logged the steps that it contributed to.
+
+    Without this check, the other checks would pass on a part of the job. While the job may still be running,
+    a log that is merely behind the others is accepted.
+    """
+    check = Check("every member has a log")
+    newest: dict[int, Line] = {}
+    steps: dict[int, set[int]] = defaultdict(set)
+    ranks: dict[tuple[int, str], int] = defaultdict(lambda: 1)
+    reached: dict[tuple[int, str, int], int] = {}
+    for life in history.lives:
+        for line in life.commits:
+            steps[line.epoch].add(line.step)
+            if line.epoch not in newest or line.step > newest[line.epoch].step:
+                newest[line.epoch] = line
+            group, rank = (line.epoch, life.replica), (line.epoch, life.replica, life.rank)
+            ranks[group] = max(ranks[group], life.lines[0].ranks)
+            reached[rank] = max(reached.get(rank, 0), line.step)
+    known = {(life.replica, life.rank) for life in history.lives}
+    ended = {life.commits[-1].epoch for life in history.lives if life.commits and life.end is not None}
+    reported: set[tuple[str, int]] = set()
+    for quorum_id, line in sorted(newest.items()):
+        is_over = quorum_id in ended or quorum_id < max(newest)
+        for member in line.members:
+            for number in range(ranks[quorum_id, member]):
+                name = f"rank {number} of {member}" if ranks[quorum_id, member] > 1 else member
+                last = reached.get((quorum_id, member, number), 0)
+                missing = sorted(step for step in steps[quorum_id] if step > last)
+                if (member, number) not in known:
+                    if (member, number) not in reported:
+                        check.complain(
+                            line, f"{name} is a member of quorum {quorum_id}, but its log is missing"
+                        )
+                    reported.add((member, number))
+                elif len(missing) > UNLOGGED_STEPS and (is_over or not last):
+                    span = f"steps {missing[0]} to {missing[-1]} of quorum {quorum_id}"
+                    check.complain(line, f"{name} contributed to {span}, but that part of its log is missing")
+    return check.outcome(len({member for line in newest.values() for member in line.members}), "members")
 
 
 def one_state_per_version(history: History, tellers: int = 2) -> Outcome:

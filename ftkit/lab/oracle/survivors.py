@@ -23,7 +23,8 @@ DEADLY = frozenset({"SIGKILL", "raise"})
 def survivors_stay(history: History) -> Outcome:
     """Check that no trainer exits with an error, or without an `end` line, unless a fault explains it."""
     check = Check("survivors never end with an error")
-    killed = {fault.pid: fault for fault in history.faults if fault.kind in DEADLY}
+    deadly = [fault for fault in history.faults if fault.kind in DEADLY]
+    killed = {life: fault for fault in deadly for life in _victims(history, fault)}
     count: Counter[str] = Counter()
     for life in history.lives:
         end = life.end
@@ -31,9 +32,9 @@ def survivors_stay(history: History) -> Outcome:
             continue
         if _turned_away(life):
             count["could not join because etcd was full"] += 1
-        elif life.pid in killed:
+        elif life in killed:
             count["ended by an injected fault"] += 1
-        elif any(_takes_along(other, life, killed.get(other.pid)) for other in history.lives):
+        elif any(_takes_along(other, life, killed.get(other), history.one_clock) for other in history.lives):
             count["ended with another rank of their group"] += 1
         elif end is not None:
             check.complain(end, f"{life.name} ended with {end.error}")
@@ -46,23 +47,38 @@ def survivors_stay(history: History) -> Outcome:
     return check.outcome(len(history.lives), what, "no process is logged")
 
 
+def _victims(history: History, fault: Line) -> list[Life]:
+    """Return the processes that a fault names. Processes on different hosts may have the same pid."""
+    lives = [life for life in history.lives if life.pid == fault.pid]
+    return [life for life in lives if life.replica == fault.replica or fault.replica not in history.replicas]
+
+
 def _turned_away(life: Life) -> bool:
     """Return True if etcd was full and refused the process, which cannot join until space is freed."""
     was_member = any(line.type == "step" or line.kind == "epoch" for line in life.lines)
     return not was_member and life.end is not None and life.end.error.startswith("EtcdNoSpace(")
 
 
-def _takes_along(dead: Life, life: Life, fault: Line | None) -> bool:
+def _takes_along(dead: Life, life: Life, fault: Line | None, one_clock: bool) -> bool:
     """Return True if `life` exited because `dead`, another rank of its group, did: ranks fail together.
 
     If there is no fault line, a rank that stopped logging earlier explains the error of another rank.
     """
     if dead.replica != life.replica or dead.rank == life.rank:
         return False
+    if not one_clock:
+        is_cause = fault is not None or (dead.end is None and life.end is not None)
+        return is_cause and _stopped_together(dead, life)
     if fault is not None:
         # An `end` line must come after the fault that caused it.
         return life.since <= fault.monotonic and life.until >= (fault.monotonic if life.end else dead.since)
     return dead.end is None and life.end is not None and life.since <= dead.until <= life.until
+
+
+def _stopped_together(one: Life, other: Life) -> bool:
+    """Return True if two ranks stopped at the same step, or if one of them missed only the last commit."""
+    ours, theirs = ([None, *(line.state for line in life.commits[-2:])][-2:] for life in (one, other))
+    return ours[-1] in theirs or theirs[-1] in ours
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,21 +100,22 @@ def pauses(history: History) -> list[Pause]:
         marks = life.commits if life.end is None else [*life.commits, life.end]
         for before, after in itertools.pairwise(marks):
             since, until = before.monotonic, after.monotonic
-            stopped = sum(max(0.0, min(until, b) - max(since, a)) for pid, a, b in stops if pid == life.pid)
+            stopped = sum(max(0.0, min(until, b) - max(since, a)) for who, a, b in stops if who is life)
             seconds = max(0.0, until - since - stopped)
             found.append(Pause(seconds=seconds, replica=life.replica, since=since, until=until, line=after))
     return found
 
 
-def _stops(history: History) -> list[tuple[int, float, float]]:
-    """Return (pid, since, until) for each period in which a process was suspended by SIGSTOP."""
-    found, since = [], dict[int, float]()
+def _stops(history: History) -> list[tuple[Life, float, float]]:
+    """Return (process, since, until) for each period in which a process was suspended by SIGSTOP."""
+    found, since = [], dict[Life, float]()
     for fault in history.faults:
-        if fault.kind == "SIGSTOP":
-            since.setdefault(fault.pid, fault.monotonic)
-        elif fault.kind == "SIGCONT" and fault.pid in since:
-            found.append((fault.pid, since.pop(fault.pid), fault.monotonic))
-    return [*found, *((pid, at, float("inf")) for pid, at in since.items())]
+        for life in _victims(history, fault):
+            if fault.kind == "SIGSTOP":
+                since.setdefault(life, fault.monotonic)
+            elif fault.kind == "SIGCONT" and life in since:
+                found.append((life, since.pop(life), fault.monotonic))
+    return [*found, *((life, at, float("inf")) for life, at in since.items())]
 
 
 def waits_bounded(history: History, max_pause_s: float | None) -> Outcome:

@@ -1,0 +1,132 @@
+"""Find the journals of a finished run among the files that a user has collected from its hosts.
+
+Journals may be in subfolders, compressed, copied twice, or mixed with other output behind the line prefixes
+of compose, kubectl or srun. The hosts' clocks are unrelated, so processes are ordered by their quorum ids.
+"""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import heapq
+import io
+import json
+import os
+import re
+import zlib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from ftkit.errors import ConfigError
+from ftkit.lab.journal import HARM, TOLD, TORN, UNREADABLE, Line, Reader
+
+_OBJECT = re.compile(rb'\{\s*"')
+_COLOUR = re.compile(rb"\x1b\[[0-9;]*[A-Za-z]")
+_TYPE = re.compile(rb'"type"\s*:\s*"(?:%s)"' % "|".join(sorted(TOLD | HARM)).encode())
+
+
+def collect(paths: Iterable[Path]) -> list[Line]:
+    """Return the journal lines in these files and folders, with the lines of each process together."""
+    seen: set[bytes] = set()
+    others: list[Line] = []
+    sequences: list[list[list[Line]]] = []
+    for path, name in _files(paths):
+        try:
+            texts, is_journal = _journal_texts(path, name)
+        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+            raise ConfigError(f"{path} is a damaged gzip file: {error}") from error
+        lines = Reader(name).read(texts, ended=True)
+        # A line has the time and pid of its writer, so an equal line in another file is a copy.
+        lines = [line for line in lines if texts[line.number - 1] not in seen]
+        seen.update(texts)
+        for line in lines:
+            if line.type == UNREADABLE and not is_journal:
+                line.type = TORN  # Processes that share an output can cut each other's lines.
+        others += [line for line in lines if line.type not in TOLD]
+        lives = _lives(line for line in lines if line.type in TOLD)
+        if is_journal and len({(life[0].replica, life[0].rank) for life in lives}) == 1:
+            sequences.append(lives)  # One rank's own file has its processes in their real order.
+        else:
+            sequences += [[life] for life in lives]
+    return others + [line for life in heapq.merge(*sequences, key=_beginning) for line in life]
+
+
+def _files(paths: Iterable[Path]) -> Iterator[tuple[Path, str]]:
+    """Yield each regular file with its name in reports. Files named `*.jsonl` come before their copies."""
+    found: list[tuple[Path, str]] = []
+    for root in paths:
+        if not root.is_dir():
+            found.append((root, str(root)))
+            continue
+        visited: set[Path] = set()
+        for folder, subfolders, names in os.walk(root, followlinks=True):
+            if Path(folder).resolve() in visited:  # A link leads back to a folder that has been read.
+                subfolders.clear()
+                continue
+            visited.add(Path(folder).resolve())
+            subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))
+            files = (Path(folder, name) for name in sorted(names))
+            found += [(path, str(path.relative_to(root))) for path in files if path.is_file()]
+    yield from sorted(found, key=lambda item: item[0].suffix != ".jsonl")
+
+
+def _journal_texts(path: Path, name: str) -> tuple[list[bytes], bool]:
+    """Return the JSON of each line of a file, and whether the file is a journal rather than mixed output.
+
+    A line of other output is returned empty, so that the line numbers stay right.
+    """
+    texts = list(_raw_lines(path))
+    parts = [_journal_part(text) for text in texts]
+    has_prefixes = any(part and not text.startswith(part) for part, text in zip(parts, texts, strict=True))
+    if ".jsonl" in path.suffixes and not has_prefixes and (any(parts) or name == path.name):
+        return texts, True
+    return parts, False
+
+
+def _raw_lines(path: Path) -> Iterator[bytes]:
+    """Yield the stripped lines of a text file, which may be compressed. A binary file has no lines."""
+    with path.open("rb") as raw:
+        file: io.BufferedReader | gzip.GzipFile = raw
+        if raw.peek(2).startswith(b"\x1f\x8b"):
+            file = gzip.GzipFile(fileobj=raw)
+        head = file.peek(4096)[:4096]
+        if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # PowerShell's `>` writes UTF-16.
+            yield from (text.strip().encode() for text in file.read().decode("utf-16", "replace").split("\n"))
+        elif b"\0" not in head or ".jsonl" in path.suffixes:
+            yield from (text.removeprefix(codecs.BOM_UTF8).strip() for text in file)
+
+
+def _journal_part(text: bytes) -> bytes:
+    """Return the journal entry in a line of output without its prefix, or nothing if the line has none."""
+    if b"monotonic" not in text:
+        return b""
+    if text.startswith(b'{"log":'):  # Docker's json-file driver stores each line in a JSON string.
+        try:
+            text = str(json.loads(text)["log"]).encode(errors="replace")
+        except ValueError:
+            return b""
+    text = _COLOUR.sub(b"", text)
+    start = _OBJECT.search(text)
+    return text[start.start() :].strip() if start and _TYPE.search(text) else b""
+
+
+def _lives(lines: Iterable[Line]) -> list[list[Line]]:
+    """Group the lines of one file by process. Containers reuse pids, so a `start` line begins a new one."""
+    lives: list[list[Line]] = []
+    current: dict[tuple[str, int, int], list[Line]] = {}
+    for line in lines:
+        process = (line.replica, line.rank, line.pid)
+        if line.type == "start" or process not in current:
+            current[process] = []
+            lives.append(current[process])
+        current[process].append(line)
+    return lives
+
+
+def _beginning(life: list[Line]) -> tuple[int, int, bool]:
+    """Return the place of a process's lines in the job's history, without using a clock.
+
+    The rest of a rotated log has no `start` line, and follows the part that has one.
+    """
+    first = next((line for line in life if line.committed), life[-1])
+    return first.state.epoch, first.state.step, life[0].type != "start"
