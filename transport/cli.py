@@ -1,6 +1,6 @@
-"""Implement `python -m transport`, which serves a safetensors file or fetches it from several sources.
+"""Implement `python -m transport`, which serves a safetensors file or a folder, or fetches it.
 
-This module defines flags, messages and exit codes. `state/files.py` and `joiner/download.py` do the work.
+This module defines flags, messages and exit codes. `state/` and `joiner/download.py` do the work.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import getpass
 import json
 import logging
 import os
+import re
 import secrets
 import shlex
 import signal
@@ -30,6 +31,7 @@ VARIABLE: Final = "TRANSPORT_TOKEN"
 EXAMPLES: Final = """\
 examples:
   python -m transport serve model.safetensors
+  python -m transport serve my-model/
   python -m transport serve model.safetensors --listen 10.0.0.5:4242 --token-file secret
   python -m transport fetch http://10.0.0.5:4242 http://10.0.0.6:4242 -o model.safetensors --token-file secret
 
@@ -42,25 +44,36 @@ def build_parser() -> argparse.ArgumentParser:
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(
         prog="python -m transport",
-        description="Copy safetensors files between hosts, from several sources at once and with checksums.",
+        description="Copy safetensors files and folders from several sources at once, with checksums.",
         epilog=EXAMPLES,
         formatter_class=raw,
     )
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     serve = commands.add_parser(
-        "serve", help="serve a file until Ctrl-C", epilog=EXAMPLES, formatter_class=raw
+        "serve", help="serve a file or a folder until Ctrl-C", epilog=EXAMPLES, formatter_class=raw
     )
-    serve.add_argument("file", type=Path, help="a safetensors file; do not modify it while serving")
+    serve.add_argument(
+        "file", type=Path, help="a safetensors file or a folder; do not modify it while serving"
+    )
     serve.add_argument(
         "--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="the address; port 0 picks a free port"
     )
     serve.add_argument("--advertise", metavar="HOST", help="the host name that clients use for this host")
     serve.add_argument("--version", metavar="NAME", help="the version name (default: the file's name)")
-    fetch = commands.add_parser("fetch", help="fetch a file", epilog=EXAMPLES, formatter_class=raw)
+    fetch = commands.add_parser(
+        "fetch", help="fetch a file or a folder", epilog=EXAMPLES, formatter_class=raw
+    )
     fetch.add_argument(
         "url", nargs="+", metavar="URL", help="a source; several sources share the load and tolerate failures"
     )
-    fetch.add_argument("-o", "--output", type=Path, required=True, metavar="FILE", help="the output file")
+    fetch.add_argument(
+        "-o",
+        "--output",
+        type=Path,
+        required=True,
+        metavar="PATH",
+        help="the output file, or a new or empty folder",
+    )
     fetch.add_argument("--version", metavar="NAME", help="the version to fetch (default: the served one)")
     fetch.add_argument("--streams", type=int, default=4, help="total number of connections (default 4)")
     fetch.add_argument(
@@ -103,17 +116,19 @@ def _token(args: argparse.Namespace) -> str:
     elif args.token_file == "-":
         token = sys.stdin.readline()
     else:
-        token = Path(args.token_file).read_text(encoding="utf-8")
-    token = token.strip()
+        token = Path(args.token_file).read_text(encoding="utf-8", errors="replace")
+    # Editors add a byte order mark, and env files keep the quotes that a shell would remove.
+    token = re.sub(r"""\A(["'])((?:(?!\1).)*)\1\Z""", r"\2", token.removeprefix("\ufeff").strip()).strip()
     if args.token_file is not None and not token:
         raise _Usage(f"{args.token_file} holds no token")
     if not token.isascii() or (token and not token.isprintable()):
-        raise _Usage("the token must be one line of printable ASCII")
+        raise _Usage(f"the token in {args.token_file or VARIABLE} must be one line of printable ASCII")
     return token
 
 
 def _serve(args: argparse.Namespace) -> int:
     from transport.http import HTTPTransport  # imported late, so that --help does not wait for torch
+    from transport.state.folders import files_of
 
     host, colon, port = args.listen.rpartition(":")
     host = host.strip("[]")
@@ -122,14 +137,18 @@ def _serve(args: argparse.Namespace) -> int:
     advertise = args.advertise or (socket.gethostname() if host in ("0.0.0.0", "::") else None)
     given = _token(args)
     token = given or secrets.token_urlsafe(24)
-    version = args.version or args.file.name
+    version = args.version or _name(args.file)
     ended = threading.Event()
     with (
         _on_signals(ended.set),
         HTTPTransport(token=token, bind=host, port=int(port), advertise=advertise) as transport,
     ):
-        transport.publish_file(version, args.file)
-        size = args.file.stat().st_size
+        if args.file.is_dir():
+            transport.publish_folder(version, args.file)
+            size = sum(file.stat().st_size for file in files_of(args.file))
+        else:
+            transport.publish_file(version, args.file)
+            size = args.file.stat().st_size
         if args.json:
             made = {} if given else {"token": token}
             row = {"url": transport.address, "version": version, "size": size, **made}
@@ -139,6 +158,11 @@ def _serve(args: argparse.Namespace) -> int:
         sys.stdout.flush()
         ended.wait()
     return 0
+
+
+def _name(path: Path) -> str:
+    """Return the name of a file or folder, even if it was given as `.`."""
+    return os.path.basename(os.path.abspath(path))
 
 
 @contextmanager
@@ -154,12 +178,16 @@ def _on_signals(act: Callable[[], None]) -> Iterator[None]:
 
 def _invitation(args: argparse.Namespace, url: str, version: str, size: int, made: str) -> str:
     secret = f"--token-file {shlex.quote(args.token_file)}" if args.token_file not in (None, "-") else ""
-    command = f"python -m transport fetch {url} -o {shlex.quote(args.file.name)} {secret}".rstrip()
+    command = f"python -m transport fetch {url} -o {shlex.quote(_name(args.file))} {secret}".rstrip()
     export = f"    export {VARIABLE}={shlex.quote(made)}\n" if made else ""
-    return (
+    text = (
         f"Serving {args.file} ({megabytes(size)}) as {version!r} on {url}, until Ctrl-C. To fetch it:\n\n"
-        f"{export}    {command}\n\n"
-        f"or with any client that sends `Authorization: Bearer <token>`:\n\n"
+        f"{export}    {command}\n"
+    )
+    if args.file.is_dir():
+        return text
+    return (
+        f"{text}\nor with any client that sends `Authorization: Bearer <token>`:\n\n"
         f"    {url}/v1/{quote(version, safe='')}/state.safetensors\n"
     )
 

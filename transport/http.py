@@ -30,6 +30,7 @@ from transport.source.publication import Board, Publication, Sender
 from transport.source.server import Server
 from transport.state.encoded import Encoded, encode
 from transport.state.files import open_file
+from transport.state.folders import open_folder
 from transport.state.manifest import DEFAULT_CHUNK, MAX_CHUNK, MIN_CHUNK
 from transport.state.staging import wait_for_device
 from transport.threadpool import ThreadPool
@@ -139,6 +140,12 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._check_open()
         self.withdraw()
         self._put(open_file(path, version=version, chunk_bytes=self._chunk_bytes))
+
+    def publish_folder(self, version: str, path: str | Path) -> None:
+        """Serve the files of a folder and its subfolders until `withdraw`. They must not change meanwhile."""
+        self._check_open()
+        self.withdraw()
+        self._put(open_folder(path, version=version, chunk_bytes=self._chunk_bytes))
 
     def _put(self, encoded: Encoded, *, snapshot: bool = False) -> None:
         for device in encoded.devices:

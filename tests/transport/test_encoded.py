@@ -211,13 +211,13 @@ def test_the_file_is_valid_safetensors(tmp_path: Path) -> None:
     with safe_open(path, "pt") as file:
         assert torch.equal(file.get_tensor("f"), state["f"])
         assert torch.equal(file.get_tensor("h"), state["h"])
-        assert torch.equal(file.get_tensor("t"), state["t"].t()), "as it lies in memory"
+        assert torch.equal(file.get_tensor("t"), state["t"])
         assert torch.equal(file.get_tensor("holes"), state["holes"])
         assert file.get_tensor("empty").shape == (0, 3)
         assert file.get_tensor("zero").item() is True
         assert file.get_tensor("eight").dtype == torch.float8_e4m3fn
         assert torch.equal(file.get_tensor("tied/0"), tied)
-        assert "tied/1" not in file.keys()  # noqa: SIM118
+        assert torch.equal(file.get_tensor("tied/1"), tied)
     assert torch.equal(decode(path.read_bytes())["a/b"], state["a/b"])
 
 

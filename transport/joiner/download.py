@@ -1,21 +1,30 @@
-"""Download a published state into a safetensors file."""
+"""Download a published state into a safetensors file, or a published folder into a folder."""
 
 from __future__ import annotations
 
+import logging
+import re
 import ssl
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from transport.api import Progress
+from transport.joiner.compare import compare_sources
 from transport.joiner.context import Settings
 from transport.joiner.fetch import Fetch
 from transport.joiner.link import Link
+from transport.state.destination import Destination
 from transport.state.files import FileSink
+from transport.state.folders import FolderSink
+from transport.state.manifest import Manifest
 from transport.threadpool import ThreadPool
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,7 +34,7 @@ class Download:
     path: Path
     version: str
     size: int
-    """The size of the file in bytes."""
+    """The size of the file, or of all files in the folder, in bytes."""
     seconds: float
     sources: dict[str, int]
     """The number of bytes received from each source."""
@@ -36,13 +45,16 @@ def split_url(url: str) -> tuple[str, str | None]:
 
     The accepted forms are `host:port`, `http://host:port` and any URL under `/v1/<version>/`.
     """
+    if "@" in url.partition("/v1/")[0] or "?" in url:
+        shown = re.sub(r"(?s)\?.*", "?***", re.sub(r"(?s)\A(\w+://)?.*@", r"\1***@", url))
+        raise ValueError(f"the address of a source must not contain a password or a query: {shown!r}")
     parts = urlsplit(url if "://" in url else f"http://{url}")
     path = parts.path.split("/")
     try:
         known = parts.scheme in ("http", "https") and bool(parts.hostname) and (parts.port or 0) >= 0
     except ValueError:
         known = False
-    if not known or parts.query or parts.username is not None:
+    if not known:
         raise ValueError(f"the address of a source must look like http://host:port, not {url!r}")
     address = f"{parts.scheme}://{parts.netloc}"
     if parts.path in ("", "/"):
@@ -64,15 +76,25 @@ def download(
     client_ssl: ssl.SSLContext | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Download:
-    """Download a version from all sources in parallel into a safetensors file.
+    """Download a version from all sources in parallel into a safetensors file or a folder.
 
     Without `version`, download the version that the sources serve. The file appears only when it is complete
-    and verified; an existing file stays in place until then.
+    and verified; an existing file stays in place until then. Raise `VersionMismatch` if the sources serve
+    different content.
     """
     begun = time.monotonic()
-    with ThreadPool() as pool, FileSink(path) as sink:
+    make_link = partial(Link, token=token, tls=client_ssl, stall_s=stall_s)
+    compare_sources(sources, version, make_link, begun + deadline_s)
+    sinks: list[FileSink | FolderSink] = []
+
+    def open_sink(manifest: Manifest) -> Destination:
+        sinks.append(FolderSink(path) if manifest.is_folder else FileSink(path))
+        stack.enter_context(sinks[0])
+        return sinks[0].destination(manifest)
+
+    with ThreadPool() as pool, ExitStack() as stack:
         settings = Settings(
-            make_link=partial(Link, token=token, tls=client_ssl, stall_s=stall_s),
+            make_link=make_link,
             pool=pool,
             streams=streams,
             stall_s=stall_s,
@@ -83,16 +105,20 @@ def download(
             version,
             None,
             settings,
-            deadline_s=deadline_s,
+            deadline_s=begun + deadline_s - time.monotonic() if len(sources) > 1 else deadline_s,
             progress=progress,
-            make_destination=sink.destination,
+            make_destination=open_sink,
         )
         fetch.run()
-        sink.commit()
+        for source in fetch.sources:
+            if source.dead is not None:
+                logger.warning("source %s was dropped: %s", source.address, source.dead)
+        sinks[0].commit()
+    files = Path(path).rglob("*") if Path(path).is_dir() else [Path(path)]
     return Download(
         path=Path(path),
         version=fetch.version,
-        size=Path(path).stat().st_size,
+        size=sum(file.stat().st_size for file in files if file.is_file()),
         seconds=time.monotonic() - begun,
         sources={source.address: source.bytes_received for source in fetch.sources},
     )

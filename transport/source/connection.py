@@ -11,7 +11,7 @@ import logging
 import socket
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -21,6 +21,7 @@ from transport.source.memory import Memory, Withdrawn
 from transport.source.publication import Board, Publication
 from transport.source.routes import REASONS, Request, Response, error, parse_request, respond
 from transport.source.visits import FETCH, HAVE
+from transport.state.dense import read_dense
 from transport.threadpool import Task
 
 logger = logging.getLogger(__name__)
@@ -175,6 +176,9 @@ class Connection:
             at = response.start
             self.span = (at, response.end)
             try:
+                if response.converted is not None:
+                    self._send_converted(response, content, *response.converted)
+                    return
                 if self._hand_over(response, request, content):
                     return
                 wire.send_all(self.sock, _head(response, response.content_length) + response.body, stall_s)
@@ -189,6 +193,23 @@ class Connection:
                 raise ConnectionAbortedError("the state was withdrawn in the middle of a response") from err
             finally:
                 self.span = (0, 0)
+
+    def _send_converted(self, response: Response, content: Publication, start: int, end: int) -> None:
+        """Send a range of a file whose layout differs from the memory's, from small copies of the memory."""
+
+        def read(low: int, high: int) -> Iterator[memoryview]:
+            for at in range(low, high, PIECE):
+                piece = bytearray()
+                with content.memory.reading(self.cut) as memory:
+                    for view in memory.views(at, min(high, at + PIECE)):
+                        piece += view
+                yield memoryview(piece)
+
+        stall_s = self._service.limits.stall_s
+        wire.send_all(self.sock, _head(response, response.content_length) + response.body, stall_s)
+        for view in read_dense(content.manifest, read, start, end):
+            for at in range(0, len(view), PIECE):
+                wire.send_all(self.sock, view[at : at + PIECE], stall_s)
 
     def _hand_over(self, response: Response, request: Request, content: Publication) -> bool:
         """Send the data's addresses and wait until the joiner has read it; return False if not possible."""

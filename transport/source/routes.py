@@ -6,7 +6,7 @@ bytes. All routes are under `/v1/<version>/`, where the version is percent-encod
     manifest[?hashes=0|1]    the description of the state; see `state/manifest.py`
     hashes?first=a&last=b    the checksums of chunks a up to b, 16 bytes each
     state.safetensors        the whole state as a file
-    data                     only the file's data section, which is identical at all sources
+    data                     the data section as it lies in memory, which is identical at all sources
     rows?at=...              slices of tensors (see `rows.py`), or their checksum with `&digest=1`
     sent?group=g&to=r&tag=t  no data; sends the data section to a rank of a process group (see `pg.py`)
     have?known=n             a bitmap of the available chunks, once there are more than n
@@ -30,6 +30,7 @@ import xxhash
 from transport.source import rows
 from transport.source.publication import Board, Publication
 from transport.source.visits import FETCH
+from transport.state.dense import dense_size, is_dense
 from transport.state.encoded import file_header
 from transport.wire import BadHead, parse_head
 
@@ -73,11 +74,14 @@ class Response:
     close: bool = False
     asked: Publication | None = None
     """The publication that the request referred to."""
+    converted: tuple[int, int] | None = None
+    """If set, the range of a file's data that is computed from `content` and sent in its place."""
 
     @property
     def content_length(self) -> int:
         """Return the number of bytes in the body."""
-        return len(self.body) + self.end - self.start
+        start, end = self.converted or (self.start, self.end)
+        return len(self.body) + end - start
 
 
 def parse_request(raw: bytes) -> Request:
@@ -244,7 +248,9 @@ def _differs(publication: Publication, etag: str) -> Response:
 
 def _ranged(request: Request, publication: Publication, etag: str, header: bytes = b"") -> Response:
     """Respond with all or a range of the file header and data section, honoring RFC 9110 conditions."""
-    size = len(header) + publication.manifest.size
+    manifest = publication.manifest
+    converts = bool(header) and not is_dense(manifest)
+    size = len(header) + (dense_size(manifest) if converts else manifest.size)
     headers = {"ETag": f'"{etag}"', "Accept-Ranges": "bytes", "Content-Type": "application/octet-stream"}
     given = request.headers
     if "if-match" in given and not _lists(given["if-match"], etag):
@@ -269,6 +275,10 @@ def _ranged(request: Request, publication: Publication, etag: str, header: bytes
             headers["Content-Range"] = f"bytes {start}-{end - 1}/{size}"
     before = len(header)
     at, stop = max(0, start - before), max(0, end - before)
+    if converts:
+        return Response(
+            status, headers, header[start:end], publication, 0, manifest.size, converted=(at, stop)
+        )
     return Response(status, headers, header[start:end], publication, at, stop)
 
 

@@ -1,12 +1,11 @@
-"""A state as a safetensors file whose data section is the live tensors' memory.
+"""Describe a state without copying it, and write it to or read it from a safetensors file.
 
-Decides the bytes of the file's header; knows no sockets. `encode` copies nothing except tensors with
-holes; `Encoded.views` gives the memory of any range of the data section.
+`encode` copies nothing except tensors with gaps, and `Encoded.views` yields the live memory of any range of
+the data section. A file stores the tensors in the layout of `dense.py`. This module uses no sockets.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import chain
@@ -18,21 +17,20 @@ import torch
 
 from transport.compat import DeprecatedEncodedNames, deprecated
 from transport.errors import MalformedState
+from transport.state.dense import dense_size, from_dense, is_dense, places, read_dense
 from transport.state.destination import Destination
-from transport.state.dtypes import CODES, ITEMSIZES
+from transport.state.dtypes import CODES
 from transport.state.layout import lay_out
 from transport.state.manifest import (
     DEFAULT_CHUNK,
     MAX_MANIFEST,
-    Block,
     Manifest,
-    TensorEntry,
     describe,
     find,
     parse,
 )
 from transport.state.staging import on_device, read_device
-from transport.state.tensors import contiguous_stride, memory_view
+from transport.state.tensors import memory_view
 from transport.state.tree import flatten
 
 PAGE: Final = 4096
@@ -40,6 +38,11 @@ PAGE: Final = 4096
 
 MANIFEST_KEY: Final = "ftkit.manifest"
 """The entry of the file's `__metadata__` from which the exact state is rebuilt."""
+CONVERTED_KEY: Final = "ftkit.manifest.converted"
+"""The entry that replaces `MANIFEST_KEY` if the file's data was converted from the manifest's layout.
+
+Earlier releases do not know it, so they refuse such a file instead of misreading it.
+"""
 
 
 class Encoded(DeprecatedEncodedNames):
@@ -77,12 +80,15 @@ class Encoded(DeprecatedEncodedNames):
 
     def tobytes(self) -> bytes:
         """Return the whole file; this is a copy."""
-        return b"".join((self.header, *map(bytes, self.views(0, self.size))))
+        return b"".join((self.header, *map(bytes, self._file_data())))
 
     def write(self, path: str | Path) -> None:
         """Write the safetensors file."""
         with open(path, "wb") as file:
-            file.writelines(chain([self.header], self.views(0, self.size)))
+            file.writelines(chain([self.header], self._file_data()))
+
+    def _file_data(self) -> Iterator[memoryview]:
+        return read_dense(self.manifest, self.views, 0, dense_size(self.manifest))
 
 
 @torch.no_grad()
@@ -102,17 +108,11 @@ def file_header(manifest: Manifest) -> bytes:
     if manifest.file_header is not None:
         given = manifest.file_header.encode()
         return len(given).to_bytes(8, "little") + given
-    primary: dict[int, TensorEntry] = {}
-    for entry in sorted(manifest.tensors, key=lambda entry: entry.name):
-        best = primary.get(entry.block)
-        if best is None or _describes(entry, manifest.blocks) > _describes(best, manifest.blocks):
-            primary[entry.block] = entry
-    header: dict[str, Any] = {
-        "__metadata__": {"format": "pt", MANIFEST_KEY: msgspec.json.encode(manifest).decode()}
-    }
-    for number, block in enumerate(manifest.blocks):
-        entry = primary[number]
-        dtype, shape = _file_shape(entry, block)
+    key = MANIFEST_KEY if is_dense(manifest) else CONVERTED_KEY
+    header: dict[str, Any] = {"__metadata__": {"format": "pt", key: msgspec.json.encode(manifest).decode()}}
+    for entry, block in places(manifest):
+        code = CODES[entry.dtype]
+        dtype, shape = ("U8", [block.nbytes]) if code is None else (code, list(entry.shape))
         header[entry.name] = {
             "dtype": dtype,
             "shape": shape,
@@ -121,26 +121,6 @@ def file_header(manifest: Manifest) -> bytes:
     text = msgspec.json.encode(header)
     text += b" " * (-(len(text) + 8) % PAGE)
     return len(text).to_bytes(8, "little") + text
-
-
-def _describes(entry: TensorEntry, blocks: list[Block]) -> bool:
-    """Say whether the tensor is the block: all its bytes, as they lie there, row by row."""
-    return _file_shape(entry, blocks[entry.block])[0] != "U8" or entry.dtype == "uint8"
-
-
-def _file_shape(entry: TensorEntry, block: Block) -> tuple[str, list[int]]:
-    code = CODES[entry.dtype]
-    nbytes = math.prod(entry.shape) * ITEMSIZES[entry.dtype]
-    if code is not None and nbytes == block.nbytes:
-        if entry.stride is None:
-            return code, list(entry.shape)
-        # A permuted tensor: as it lies in memory it is row-major with its dimensions in another order.
-        dims = sorted(range(len(entry.shape)), key=lambda i: (-entry.strides[i], entry.shape[i] != 1, i))
-        shape = [entry.shape[i] for i in dims]
-        strides = [entry.strides[i] for i in dims]
-        if all(n == 1 or s == t for n, s, t in zip(shape, strides, contiguous_stride(shape), strict=True)):
-            return code, shape
-    return "U8", [block.nbytes]
 
 
 def decode(data: bytes | bytearray | memoryview, into: object = None) -> object:
@@ -154,13 +134,17 @@ def decode(data: bytes | bytearray | memoryview, into: object = None) -> object:
         raise MalformedState("the file is shorter than its header says, or its header is too long")
     try:
         header = msgspec.json.decode(raw[8 : 8 + length], type=dict[str, dict[str, Any]])
-        text = header["__metadata__"][MANIFEST_KEY].encode()
+        is_converted = CONVERTED_KEY in header["__metadata__"]
+        text = header["__metadata__"][CONVERTED_KEY if is_converted else MANIFEST_KEY].encode()
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, KeyError, AttributeError) as error:
         raise MalformedState("the file does not hold a state written by this package") from error
     manifest = parse(text)
     content = raw[8 + length :]
-    if len(content) != manifest.size:
-        raise MalformedState(f"the file holds {len(content)} bytes of data instead of {manifest.size}")
+    size = dense_size(manifest) if is_converted else manifest.size
+    if len(content) != size:
+        raise MalformedState(f"the file holds {len(content)} bytes of data instead of {size}")
+    if is_converted:
+        content = from_dense(manifest, content)
     destination = Destination(manifest, into)
     try:
         for start in range(0, manifest.size, manifest.chunk):

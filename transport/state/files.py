@@ -1,7 +1,8 @@
 """Serve a safetensors file as a state, and receive a state into a safetensors file.
 
 This module converts the header of any safetensors file into a manifest, and decides when a received file gets
-its final name. Both directions use memory-mapped files without an extra copy. It uses no sockets.
+its final name. Both directions use memory-mapped files. Only a state with tied or strided tensors is copied,
+into the layout of `dense.py`. This module uses no sockets.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from transport.errors import MalformedState
+from transport.state.dense import is_dense
 from transport.state.destination import Destination
 from transport.state.dtypes import CODES, DTYPES, ITEMSIZES
 from transport.state.encoded import Encoded, file_header
@@ -48,16 +50,22 @@ def open_file(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUN
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         text = file.read(length)
-        # The mapping is private and writable because torch requires that. It is not reserved, so the file may
-        # be larger than the available memory.
-        flags, access = mmap.MAP_PRIVATE | _NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE
-        memory = torch.frombuffer(mmap.mmap(file.fileno(), 0, flags, access), dtype=torch.uint8)
+    memory = map_file(path)
     manifest = _read_header(text, version, chunk_bytes)
     check(manifest)
     if len(dump(manifest)) > MAX_MANIFEST:
         raise MalformedState(f"{path}: its header is too long to be served")
     data = memory[8 + length :]
     return Encoded(manifest, [data[b.offset : b.offset + b.nbytes] for b in manifest.blocks])
+
+
+def map_file(path: Path) -> torch.Tensor:
+    """Memory-map a file that is not empty, and return it as a tensor of bytes."""
+    # The mapping is private and writable because torch requires that. It is not reserved, so the file may be
+    # larger than the available memory.
+    flags, access = mmap.MAP_PRIVATE | _NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE
+    with path.open("rb") as file:
+        return torch.frombuffer(mmap.mmap(file.fileno(), 0, flags, access), dtype=torch.uint8)
 
 
 def _check_file(path: Path) -> None:
@@ -99,6 +107,7 @@ class FileSink:
         self._part = self.path.with_name(f".{self.path.name[:200]}.{secrets.token_hex(4)}.part")
         # Create the file now, so that an unwritable directory is detected before anything is fetched.
         self._fd = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+        self._to_convert: Encoded | None = None
 
     def destination(self, manifest: Manifest) -> Destination:
         """Allocate the file at its final size, and return a destination that writes into it."""
@@ -111,10 +120,18 @@ class FileSink:
         whole = TensorEntry("data", "uint8", (manifest.size,), None, 0)
         blocks = [Block(0, manifest.size)]
         bare = msgspec.structs.replace(manifest, blocks=blocks, tensors=[whole], tree=["T", 0])
-        return Destination(bare, memory[len(header) :])
+        data = memory[len(header) :]
+        if not is_dense(manifest):
+            self._to_convert = Encoded(
+                manifest, [data[b.offset : b.offset + b.nbytes] for b in manifest.blocks]
+            )
+        return Destination(bare, data)
 
     def commit(self) -> None:
         """Check that the file is a valid safetensors file, and rename it to its final name."""
+        if self._to_convert is not None:
+            self._part.unlink()  # The mapping keeps the received bytes.
+            self._to_convert.write(self._part)
         _check_file(self._part)
         self._part.replace(self.path)
 

@@ -87,6 +87,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The concatenated checksums of all chunks in hexadecimal, or None if they are not computed yet."""
     file_header: str | None = None
     """The header of the served safetensors file, or None if it can be derived from the other fields."""
+    is_folder: bool = False
+    """Whether the tensors are the files of a folder, named by their relative paths; see `folders.py`."""
 
     @property
     def num_chunks(self) -> int:

@@ -1,0 +1,175 @@
+"""A download checks that its sources agree, copies whole folders, and writes files that others can load."""
+
+import socket
+import urllib.request
+from contextlib import closing
+
+import msgspec
+import pytest
+import torch
+from safetensors.torch import load, load_file, save_file
+
+from transport.cli import main
+from transport.errors import MalformedState
+from transport.state.encoded import Encoded, decode, encode
+from transport.state.folders import SMALL, open_folder
+
+
+@pytest.fixture(autouse=True)
+def _token(monkeypatch):
+    monkeypatch.setenv("TRANSPORT_TOKEN", "secret")
+
+
+@pytest.fixture
+def serve(make_transport):
+    def start(path, version="m"):
+        source = make_transport(chunk_bytes=1 << 16)
+        (source.publish_folder if path.is_dir() else source.publish_file)(version, path)
+        return source.address
+
+    return start
+
+
+@pytest.mark.parametrize(
+    ("version", "name", "last"), [("n", "v", 1), ("m", "v", 1), ("m", "w", 2), ("n", "w", 2)]
+)
+def test_urls_of_different_files_are_refused(version, name, last, serve, tmp_path, capsys):
+    weight = torch.ones(200_000)
+    save_file({"w": weight}, tmp_path / "one")
+    weight[-1] = last
+    save_file({name: weight}, tmp_path / "two")
+    urls = [serve(tmp_path / "one"), serve(tmp_path / "two", version)]
+    assert main(["fetch", *urls, "-o", str(tmp_path / "out")]) == 1
+    assert "different content" in capsys.readouterr().err
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["one", "two"]
+
+
+def test_a_dead_source_and_a_mirror_with_another_name_are_tolerated(serve, tmp_path):
+    save_file({"w": torch.randn(1000)}, tmp_path / "one")
+    with closing(socket.socket()) as dead:
+        dead.bind(("127.0.0.1", 0))
+        urls = [f"127.0.0.1:{dead.getsockname()[1]}", serve(tmp_path / "one"), serve(tmp_path / "one", "n")]
+        assert main(["fetch", *urls, "-o", str(tmp_path / "out")]) == 0
+    assert (tmp_path / "out").read_bytes() == (tmp_path / "one").read_bytes()
+
+
+@pytest.mark.parametrize("text", ['"secret"\r\n', "\ufeffsecret\r\n", " 'secret' "])
+def test_a_token_loses_its_quotes_and_padding(text, serve, tmp_path):
+    save_file({"w": torch.ones(1)}, tmp_path / "one")
+    (tmp_path / "token").write_bytes(text.encode())
+    words = ["-o", str(tmp_path / "out"), "--token-file", str(tmp_path / "token")]
+    assert main(["fetch", serve(tmp_path / "one"), *words]) == 0
+
+
+def test_a_password_in_a_url_is_not_printed(capsys):
+    for url in ("u:hunter2@localhost:1", "http://u:hunter2/x@localhost:1", "localhost:1?token=hunter2"):
+        assert main(["fetch", url, "-o", "unused"]) == 2
+    assert "hunter2" not in capsys.readouterr().err
+
+
+@pytest.fixture
+def folder(tmp_path):
+    root = tmp_path / "model"
+    for name in ("text encoder", ".git"):
+        (root / name).mkdir(parents=True)
+        (root / name / "config.json").write_text("{}")
+    (root / "empty").touch()
+    save_file({"w": torch.randn(SMALL // 3)}, tmp_path / "blob")
+    (root / "model-00001.safetensors").symlink_to(tmp_path / "blob")
+    save_file({"v": torch.randn(7)}, root / "model-00002.safetensors")
+    return root
+
+
+def contents(root):
+    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_folder_is_fetched_whole_but_never_over_other_files(exists, folder, serve, tmp_path, capsys):
+    out = tmp_path / "out"
+    if exists:
+        out.mkdir()
+    words = ["fetch", serve(folder), serve(folder), "-o", str(out)]
+    assert main(words) == 0
+    expected = contents(folder)
+    del expected[".git/config.json"]
+    assert contents(out) == expected
+    assert not list(tmp_path.rglob("*.part"))
+    assert main(words) == 1
+    assert "new or empty folder" in capsys.readouterr().err
+    assert contents(out) == expected
+
+
+@pytest.mark.parametrize("name", ["../escaped", "a/../../escaped", "{tmp}/escaped", "", ".", "a\0b"])
+def test_a_served_name_cannot_lead_outside_the_output_folder(name, make_transport, tmp_path, capsys):
+    state = encode({"x": torch.ones(3, dtype=torch.uint8)}, version="m").manifest
+    entry = msgspec.structs.replace(state.tensors[0], name=name.format(tmp=tmp_path))
+    manifest = msgspec.structs.replace(state, tensors=[entry], is_folder=True)
+    source = make_transport()
+    source._put(Encoded(manifest, [torch.ones(3, dtype=torch.uint8)]))
+    assert main(["fetch", source.address, "-o", str(tmp_path / "out")]) == 1
+    assert "not a plain path" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_folder_with_a_broken_link_is_not_served(folder, tmp_path):
+    (tmp_path / "blob").unlink()
+    with pytest.raises(MalformedState, match="model-00001"):
+        open_folder(folder, version="m")
+
+
+def shared_state():
+    weight, square = torch.randn(50, 30), torch.randn(4, 4)
+    return {
+        "embedding": weight,
+        "head": weight,
+        "row": weight[3],
+        "columns": weight[:, ::2],
+        "transposed": square.t(),
+        "conv": torch.randn(2, 3, 4, 5).bfloat16().contiguous(memory_format=torch.channels_last),
+        "expanded": torch.arange(3, dtype=torch.int8).expand(2, 3),
+        "empty": torch.empty(0, 2),
+        "step": torch.tensor(7),
+    }
+
+
+def test_every_way_to_save_a_state_gives_the_same_tensors_in_safetensors(make_transport, tmp_path):
+    state, source = shared_state(), make_transport()
+    source.publish("v", state)
+    encode(state).write(tmp_path / "written")
+    assert main(["fetch", source.address, "-o", str(tmp_path / "fetched")]) == 0
+
+    def get(**headers):
+        url = f"{source.address}/v1/v/state.safetensors"
+        request = urllib.request.Request(url, headers={"Authorization": "Bearer secret", **headers})
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as reply:
+            return reply.read()
+
+    served = get()
+    for loaded in (
+        load_file(tmp_path / "written"),
+        load_file(tmp_path / "fetched"),
+        load(served),
+        decode(served),
+    ):
+        torch.testing.assert_close(loaded, state, rtol=0, atol=0)
+    for first, last in ((0, 9), (4000, 7001), (len(served) - 101, len(served) - 2)):
+        assert get(Range=f"bytes={first}-{last}") == served[first : last + 1]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["fetched", "written"]
+
+
+def test_a_state_is_still_sent_from_its_own_memory():
+    weight = torch.zeros(4, 4)
+    encoded = encode({"a": weight.t(), "b": weight})
+    weight.fill_(1)
+    assert b"".join(encoded.views(0, encoded.size)) == weight.numpy().tobytes()
+
+
+def test_a_file_with_the_memory_layout_of_earlier_releases_still_decodes():
+    state = shared_state()
+    encoded = encode(state)
+    header = msgspec.json.encode(
+        {"__metadata__": {"ftkit.manifest": msgspec.json.encode(encoded.manifest).decode()}}
+    )
+    file = b"".join([len(header).to_bytes(8, "little"), header, *encoded.views(0, encoded.size)])
+    torch.testing.assert_close(decode(file), state, rtol=0, atol=0)

@@ -1,0 +1,100 @@
+"""Check that the sources of a download serve the same content.
+
+A fetch takes its checksums from one source and drops any source that disagrees. That is right for a heal, but
+a user who lists the URLs of two different files would get one of them and a report of success.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Final
+
+from transport.errors import MalformedState, TransportTimeout, VersionMismatch
+from transport.joiner.ask import TROUBLE, ask, ask_checksums, checked_body
+from transport.joiner.link import Link
+from transport.state.manifest import MAX_MANIFEST, Manifest, parse
+
+BATCH: Final = 4
+"""The number of checksums per request. A slow disk must read that many chunks within the stall time."""
+
+
+@dataclass(slots=True)
+class _Offer:
+    """What a source has said about its content before it finished or failed."""
+
+    address: str
+    manifest: Manifest | None = None
+    checksums: list[bytes] = field(default_factory=list)
+
+
+def compare_sources(
+    sources: Sequence[str], version: str, make_link: Callable[..., Link], deadline: float
+) -> None:
+    """Raise `VersionMismatch` if two sources serve different layouts or bytes.
+
+    Sources that fail or lack the requested `version` are left to the fetch, which tolerates them.
+    """
+    offers = [_Offer(address) for address in dict.fromkeys(sources)]
+    if len(offers) < 2:
+        return
+    ended = False
+
+    def check() -> None:
+        if ended or time.monotonic() >= deadline:
+            raise TransportTimeout("the sources could not be compared within the time limit")
+
+    def describe(offer: _Offer) -> None:
+        link = make_link(offer.address, check=check)
+        with contextlib.closing(link), contextlib.suppress(MalformedState, *TROUBLE):
+            offer.manifest = _manifest(link, version)
+
+    def add_checksums(offer: _Offer) -> None:
+        link, manifest = make_link(offer.address, check=check), offer.manifest
+        assert manifest is not None
+        with contextlib.closing(link), contextlib.suppress(*TROUBLE):
+            for first in range(0, manifest.num_chunks, BATCH):
+                check()
+                last = min(first + BATCH, manifest.num_chunks)
+                what = f"hashes?first={first}&last={last}"
+                offer.checksums += ask_checksums(link, manifest.version, what, last - first)
+
+    with ThreadPoolExecutor(len(offers)) as pool:
+        try:
+            list(pool.map(describe, offers))
+            offers = [offer for offer in offers if offer.manifest is not None]
+            _refuse_differences(offers)
+            if len(offers) > 1:
+                list(pool.map(add_checksums, offers))
+                _refuse_differences(offers)
+        finally:
+            ended = True  # After Ctrl-C, the threads must not read the remaining checksums.
+
+
+def _manifest(link: Link, version: str) -> Manifest:
+    """Return the manifest of a version, or of the served version if none is requested."""
+    try:
+        reply = ask(link, version, "manifest?hashes=0")
+    except VersionMismatch as error:
+        if version or not error.latest:
+            raise
+        return _manifest(link, error.latest)
+    return parse(checked_body(link, reply, MAX_MANIFEST))
+
+
+def _refuse_differences(offers: Sequence[_Offer]) -> None:
+    fullest = max(offers, key=lambda offer: len(offer.checksums), default=None)
+    for offer in offers:
+        assert fullest is not None
+        assert fullest.manifest is not None
+        assert offer.manifest is not None
+        same_bytes = offer.checksums == fullest.checksums[: len(offer.checksums)]
+        if offer.manifest.etag != fullest.manifest.etag or not same_bytes:
+            raise VersionMismatch(
+                f"the sources serve different content: {fullest.manifest.version!r} at {fullest.address} "
+                f"differs from {offer.manifest.version!r} at {offer.address}; fetch different files one by "
+                "one, or serve the folder that contains them"
+            )

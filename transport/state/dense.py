@@ -1,0 +1,88 @@
+"""Convert between the layout in which a state is sent and the layout of a safetensors file.
+
+A state is sent as it lies in memory: tied tensors share a block, and a transposed tensor keeps its strides.
+The safetensors format has neither, so a file stores each tensor separately and in row-major order ("dense").
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+
+import numpy as np
+import numpy.typing as npt
+
+from transport.errors import MalformedState
+from transport.state.dtypes import ITEMSIZES
+from transport.state.manifest import Block, Manifest, TensorEntry
+from transport.state.tensors import is_gapless
+
+Read = Callable[[int, int], Iterable[memoryview]]
+"""A function that yields a byte range of the data section as it is sent."""
+
+
+def is_dense(manifest: Manifest) -> bool:
+    """Return whether each block is exactly one row-major tensor, so that both layouts are the same."""
+    return sorted(entry.block for entry in manifest.tensors) == list(range(len(manifest.blocks))) and all(
+        entry.stride is None and _nbytes(entry) == manifest.blocks[entry.block].nbytes
+        for entry in manifest.tensors
+    )
+
+
+def places(manifest: Manifest) -> list[tuple[TensorEntry, Block]]:
+    """Return each tensor with its byte range in the data section of the file, in the order of the file."""
+    if is_dense(manifest):
+        return [(e, manifest.blocks[e.block]) for e in sorted(manifest.tensors, key=lambda e: e.block)]
+    found, end = [], 0
+    # The widest elements come first, which aligns every tensor.
+    for entry in sorted(manifest.tensors, key=lambda entry: (-ITEMSIZES[entry.dtype], entry.name)):
+        found.append((entry, Block(end, _nbytes(entry))))
+        end += _nbytes(entry)
+    return found
+
+
+def dense_size(manifest: Manifest) -> int:
+    """Return the number of bytes in the data section of the file."""
+    return sum(_nbytes(entry) for entry in manifest.tensors)
+
+
+def read_dense(manifest: Manifest, read: Read, start: int, end: int) -> Iterator[memoryview]:
+    """Yield a byte range of the file's data section. Only strided tensors are copied, one at a time."""
+    for entry, place in places(manifest):
+        low, high = max(start - place.offset, 0), min(end - place.offset, place.nbytes)
+        if low >= high:
+            continue
+        first = manifest.blocks[entry.block].offset + entry.offset
+        if entry.stride is None:
+            yield from read(first + low, first + high)
+            continue
+        span = bytearray()
+        for view in read(first, first + entry.nbytes_spanned):
+            span += view
+        yield _elements(entry, span, 0).flatten().view(np.uint8).data[low:high]
+
+
+def from_dense(manifest: Manifest, content: memoryview) -> memoryview:
+    """Return the data section as it is sent, rebuilt from the data section of a file."""
+    if manifest.size > len(content):
+        raise MalformedState("the file's tensors do not fill the memory that its manifest describes")
+    data = bytearray(manifest.size)
+    for entry, place in places(manifest):
+        if place.nbytes and is_gapless(entry.shape, entry.strides):  # The gapless tensors cover every block.
+            target = _elements(entry, data, manifest.blocks[entry.block].offset + entry.offset)
+            target[...] = np.frombuffer(content, target.dtype, target.size, place.offset).reshape(
+                target.shape
+            )
+    return memoryview(data)
+
+
+def _nbytes(entry: TensorEntry) -> int:
+    return math.prod(entry.shape) * ITEMSIZES[entry.dtype]
+
+
+def _elements(entry: TensorEntry, data: bytearray, offset: int) -> npt.NDArray[np.generic]:
+    """Return a view of a tensor's elements as raw values. It omits dimensions of size one."""
+    size = ITEMSIZES[entry.dtype]
+    dims = [(n, stride * size) for n, stride in zip(entry.shape, entry.strides, strict=True) if n != 1]
+    kind = np.dtype(f"u{size}" if size <= 8 else f"V{size}")
+    return np.ndarray([n for n, _ in dims], kind, data, offset, [stride for _, stride in dims])

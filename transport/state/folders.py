@@ -1,0 +1,138 @@
+"""Serve a folder as one state, and receive such a state into a folder.
+
+Each file is a tensor of bytes whose name is its relative path, so a folder is fetched like any other state:
+from several sources, and with checksums. The names come from another process and are validated before
+anything is written. This module uses no sockets.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import secrets
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from types import TracebackType
+from typing import Final
+
+import msgspec
+import torch
+
+from transport.errors import MalformedState
+from transport.state.destination import Destination
+from transport.state.encoded import Encoded
+from transport.state.files import map_file
+from transport.state.manifest import DEFAULT_CHUNK, Block, Manifest, TensorEntry, describe, dump, parse
+from transport.state.tensors import memory_view
+
+SKIPPED: Final = (".git", ".cache")
+"""The subfolders in which git and huggingface_hub keep their own copies and credentials."""
+SMALL: Final = 1 << 20
+"""Smaller files are held in memory, because each mapped file occupies a file descriptor."""
+
+
+def open_folder(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUNK) -> Encoded:
+    """Return the files in a folder and its subfolders as a state that can be published.
+
+    Symbolic links are followed, since a snapshot in the Hugging Face cache consists of them.
+    """
+    files = sorted((file.relative_to(path).as_posix(), file) for file in files_of(Path(path)))
+    if not files:
+        raise MalformedState(f"{path} contains no file")
+    blocks: list[Block] = []
+    tensors: list[TensorEntry] = []
+    memories: list[torch.Tensor] = []
+    end = 0
+    for name, file in files:
+        _check_name(name)
+        memory = map_file(file) if file.stat().st_size >= SMALL else _read(file)
+        tensors.append(TensorEntry(name, "uint8", (memory.numel(),), None, len(blocks)))
+        blocks.append(Block(end, memory.numel()))
+        memories.append(memory)
+        end += memory.numel()
+    tree = {entry.name: ["T", i] for i, entry in enumerate(tensors)}
+    manifest = msgspec.structs.replace(describe(version, chunk_bytes, blocks, tensors, tree), is_folder=True)
+    return Encoded(parse(dump(manifest)), memories)  # Parsing applies the limits that a client applies.
+
+
+def files_of(folder: Path) -> Iterator[Path]:
+    """Yield the files that are served from a folder."""
+    for path in folder.iterdir():
+        if path.name in SKIPPED:
+            continue
+        if path.is_dir():
+            yield from files_of(path)
+        elif path.is_file():
+            yield path
+        else:
+            raise MalformedState(f"{path} cannot be served, because it is a broken link or a special file")
+
+
+def _read(file: Path) -> torch.Tensor:
+    content = bytearray(file.read_bytes())
+    return torch.frombuffer(content, dtype=torch.uint8) if content else torch.empty(0, dtype=torch.uint8)
+
+
+def _check_name(name: str) -> None:
+    """Raise `MalformedState` unless a name is a plain relative path, which stays inside the folder."""
+    if not name.isprintable() or "\\" in name or any(part in ("", ".", "..") for part in name.split("/")):
+        raise MalformedState(f"the file name {name[:200]!r} is not a plain path inside the folder")
+
+
+class FolderSink:
+    """A folder that is being received, and whose files appear only when all of them are complete.
+
+    The folder must be new or empty, so that the files of two models never mix and no link is followed.
+    Use it as a context manager. Leaving the block without calling `commit` deletes the partial files.
+    """
+
+    def __init__(self, path: str | Path) -> None:
+        self.path = Path(path)
+        self._exists = self.path.exists()
+        if self._exists and (not self.path.is_dir() or any(self.path.iterdir())):
+            raise FileExistsError(f"the source serves a folder, so {self.path} must be a new or empty folder")
+        # An existing folder may be a mount point, which cannot be replaced by a rename.
+        self._part = (self.path if self._exists else self.path.parent) / f".fetch.{secrets.token_hex(4)}.part"
+        self._part.mkdir()
+        self._small: list[tuple[Path, torch.Tensor]] = []
+
+    def destination(self, manifest: Manifest) -> Destination:
+        """Create all files at their final sizes, and return a destination that writes into them."""
+        found = [(entry.block, entry.dtype, entry.shape, entry.stride) for entry in manifest.tensors]
+        if found != [(i, "uint8", (block.nbytes,), None) for i, block in enumerate(manifest.blocks)]:
+            raise MalformedState("the manifest of a folder must describe each file as one block of bytes")
+        for entry in manifest.tensors:
+            _check_name(entry.name)
+        memories = [self._create(self._part / entry.name, entry.shape[0]) for entry in manifest.tensors]
+        tensors = [msgspec.structs.replace(entry, name=f"f{entry.block}") for entry in manifest.tensors]
+        tree = {entry.name: ["T", entry.block] for entry in tensors}
+        bare = msgspec.structs.replace(manifest, tensors=tensors, tree=tree)
+        return Destination(bare, dict(zip(tree, memories, strict=True)))
+
+    def _create(self, path: Path, size: int) -> torch.Tensor:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("x+b") as file:
+            if size < SMALL:
+                self._small.append((path, torch.empty(size, dtype=torch.uint8)))
+                return self._small[-1][1]
+            os.posix_fallocate(file.fileno(), 0, size)  # A full disk raises here instead of causing SIGBUS.
+            return torch.frombuffer(mmap.mmap(file.fileno(), size), dtype=torch.uint8)
+
+    def commit(self) -> None:
+        """Give the files their final names."""
+        for path, memory in self._small:
+            path.write_bytes(memory_view(memory))
+        if not self._exists:
+            self._part.rename(self.path)
+            return
+        for path in list(self._part.iterdir()):
+            path.rename(self.path / path.name)
+
+    def __enter__(self) -> FolderSink:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        shutil.rmtree(self._part, ignore_errors=True)
