@@ -138,7 +138,7 @@ def test_a_certificate_that_cannot_be_read_is_found_at_the_start(tmp_path):
     assert "missing.pem" in text
 
 
-def test_user_and_password_come_together_or_apart():
+def test_user_and_password_may_be_given_together_or_separately():
     one = resolve({"ETCDCTL_USER": "root:pass:word"})
     two = resolve({"ETCDCTL_USER": "root", "ETCDCTL_PASSWORD": "pass:word"})
     assert (one.etcd_username, one.etcd_password) == ("root", "pass:word")
@@ -272,7 +272,7 @@ def test_derived_timeouts_follow_the_main_timeout_without_conflict(timeout):
 
 
 @pytest.mark.parametrize("given", [{"join_timeout": 2}, {"heal_timeout": 3}, {"quorum_timeout": 5}])
-def test_a_single_short_time_shortens_what_is_derived_from_it(given):
+def test_a_short_timeout_shortens_the_timeouts_derived_from_it(given):
     assert resolve(**given).rendezvous_timeout <= next(iter(given.values()))
 
 
@@ -309,7 +309,7 @@ def test_a_replica_listens_on_loopback_only_if_all_etcd_endpoints_are_local():
     assert resolve(etcd="localhost:1,127.0.0.5:2,[::1]:3").bind == "127.0.0.1"
 
 
-def test_no_route_and_no_name_still_gives_an_address(monkeypatch, caplog):
+def test_an_address_is_found_without_a_route_or_a_host_name(monkeypatch, caplog):
     """Resolving the settings must not fail on a host name that DNS does not know yet."""
     monkeypatch.setattr(config.values, "_local_address", lambda host, port: None)
     with caplog.at_level(logging.WARNING):
@@ -363,7 +363,7 @@ def test_settings_cannot_be_changed_in_place():
         resolve().job = "other"
 
 
-def test_a_childs_environment_adds_to_ours_and_leaves_ours_alone(monkeypatch):
+def test_a_child_environment_extends_the_parents_without_changing_it(monkeypatch):
     monkeypatch.setenv("SOMETHING", "else")
     child = child_environment(job="j", max_replicas=0, token=None, etcd=("http://a:1", "http://b:2"))
     assert child["SOMETHING"] == "else"

@@ -25,7 +25,7 @@ def oracles():
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(("situation", "killed"), [*cases()])
-def test_ftkit_trains_what_torch_trains(situation, killed, oracles, etcd_url, tmp_path):
+def test_ftkit_trains_the_same_model_as_torch(situation, killed, oracles, etcd_url, tmp_path):
     key = situation.module, situation.name
     if key not in oracles:
         oracles[key] = harness.run_oracle(situation, tmp_path / "oracle")

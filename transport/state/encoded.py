@@ -34,7 +34,7 @@ from transport.state.tensors import memory_view
 from transport.state.tree import flatten
 
 PAGE: Final = 4096
-"""The header is padded so that the data section begins on a page."""
+"""The page size in bytes. The header is padded so that the data section is page-aligned."""
 
 MANIFEST_KEY: Final = "ftkit.manifest"
 """The entry of the file's `__metadata__` from which the exact state is rebuilt."""
@@ -46,7 +46,7 @@ Earlier releases do not know it, so they refuse such a file instead of misreadin
 
 
 class Encoded(DeprecatedEncodedNames):
-    """An encoded state. Its memory is that of the live tensors: valid while nobody changes them."""
+    """An encoded state. It shares memory with the live tensors, so it is valid only until they change."""
 
     def __init__(self, manifest: Manifest, memories: list[torch.Tensor]) -> None:
         self.manifest = manifest
@@ -56,12 +56,12 @@ class Encoded(DeprecatedEncodedNames):
 
     @property
     def size(self) -> int:
-        """Return the bytes in the data section."""
+        """Return the size of the data section in bytes."""
         return self.manifest.size
 
     @cached_property
     def header(self) -> bytes:
-        """Return the head of the safetensors file: length, JSON and padding."""
+        """Return the header of the safetensors file: length, JSON and padding."""
         return file_header(self.manifest)
 
     def views(self, start: int, end: int, reader: object = None) -> Iterator[memoryview]:
@@ -79,7 +79,7 @@ class Encoded(DeprecatedEncodedNames):
                 yield from read_device(memory, low, high)
 
     def tobytes(self) -> bytes:
-        """Return the whole file; this is a copy."""
+        """Return a copy of the whole file."""
         return b"".join((self.header, *map(bytes, self._file_data())))
 
     def write(self, path: str | Path) -> None:
@@ -104,7 +104,7 @@ def encode(state: object, *, version: str = "", chunk_bytes: int = DEFAULT_CHUNK
 
 
 def file_header(manifest: Manifest) -> bytes:
-    """Return the head of the safetensors file that a manifest describes: length, JSON and padding."""
+    """Return the header of the safetensors file that a manifest describes: length, JSON and padding."""
     if manifest.file_header is not None:
         given = manifest.file_header.encode()
         return len(given).to_bytes(8, "little") + given
@@ -124,7 +124,7 @@ def file_header(manifest: Manifest) -> bytes:
 
 
 def decode(data: bytes | bytearray | memoryview, into: object = None) -> object:
-    """Rebuild the state from a safetensors file made by `encode`; in place where `into` has the tensors.
+    """Rebuild the state from a safetensors file that `encode` made, reusing the tensors in `into`.
 
     Raises `MalformedState` when the file was not made by `encode` or is damaged in its structure.
     """
