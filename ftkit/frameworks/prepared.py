@@ -8,7 +8,7 @@ depend on a particular framework.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 
@@ -23,6 +23,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, Overtaken
 from ftkit.frameworks.batches import Batches, planned_world_size, real_loader
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader
+from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.sharding import unsharded
 from ftkit.frameworks.streamed import iterate_whole
 from ftkit.manager import Manager, engine_of
@@ -100,15 +101,27 @@ class Prepared:
         self._epoch = 0
         self._places: list[Any] = []
         """The loader states of a checkpoint, kept for loaders that are prepared later."""
+        self.parts: list[Any] = []
+        """The objects whose state is restored if only some updates of a batch are committed."""
+        self._round = Round(self.manager, lambda: self.parts)
+        self.is_dealing = False
+        """Whether the latest batch was this rank's part of a step, and not one that all replicas read."""
+        self.on_batch: Callable[[bool], None] = lambda repeats: None
+        """Called before the first batch of a step is drawn, with whether the last step is repeated."""
+        self._has_failed = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.manager.on_abort(self._keep_schedules)
         self.manager.on_commit(self._failed.clear)
+        # A peer may be healed before the next batch, for example while the script reduces its loss.
+        engine_of(self.manager).state.before_save.append(self._take_back)
 
     def _save_epoch(self) -> dict[str, Any]:
         return {"epoch": self._epoch}
 
     def _load_epoch(self, state: Any) -> None:
         self._epoch = int(state["epoch"])
+        self._failed.clear()
+        self._round.note_heal()
 
     # -- called by the framework -----------------------------------------------------------------------
 
@@ -119,6 +132,7 @@ class Prepared:
         name = f"model{len(self._replicas)}"
         self._replicas[module] = replicate(self.manager, module, **ddp_options)
         self.manager.register_state_dict_fn(name, cast(Any, module.load_state_dict), module.state_dict)
+        self.parts.append(module)
         return self._replicas[module]
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
@@ -127,12 +141,14 @@ class Prepared:
         self._num_optimizers += 1
         prepared = _Optimizer(self.manager, optimizer, name=name)
         self.manager.register_state_dict_fn(name, cast(Any, prepared.load_state_dict), prepared.state_dict)
+        self.parts.append(optimizer)
         return prepared
 
     def schedule(self, schedule: Any) -> None:
         """Heal a learning rate schedule, and undo its steps after a failed training step."""
         name = f"schedule{len(self._schedules)}"
         self._schedules.append(schedule)
+        self.parts.append(schedule)
         self.manager.register_state_dict_fn(name, schedule.load_state_dict, schedule.state_dict)
 
     def loader(self, loader: Any, kind: type[PreparedLoader] | None = None, **more: Any) -> PreparedLoader:
@@ -141,12 +157,14 @@ class Prepared:
         self._loaders.append((kind or PreparedLoader)(self, loader, f"data{number}", **more))
         if number < len(self._places):
             self._loaders[-1].batches.load_state_dict(self._places[number])
+        self.parts.append(self._loaders[-1].batches)
         return self._loaders[-1]
 
     def scaler(self, scaler: torch.amp.GradScaler) -> GradScaler:
         """Return a copy of a gradient scaler whose scale changes only with committed steps."""
         found = GradScaler(self.manager, scaler._device)
         found.load_state_dict(scaler.state_dict())
+        self.parts.append(found)
         return found
 
     def no_sync(self, module: nn.Module) -> AbstractContextManager[None]:
@@ -174,15 +192,37 @@ class Prepared:
 
     def is_training(self) -> bool:
         """Return whether a loop over the data trains; otherwise each replica reads all of the data."""
-        return torch.is_grad_enabled() and any(m.training for m in self._replicas or [nn.Identity()])
+        return torch.is_grad_enabled() and self.has_model_in_training()
+
+    def has_model_in_training(self) -> bool:
+        """Return whether a trained model is in training mode, or none has been prepared."""
+        return any(module.training for module in self._replicas or [nn.Identity()])
 
     def _keep_schedules(self) -> None:
         self._failed += [ScheduleBefore(schedule) for schedule in self._schedules]
+        self._has_failed = True
 
-    def begin_again(self) -> None:
-        """Restore the schedules that the script has stepped after a failed step."""
-        while self._failed:
-            self._failed.pop().restore()
+    def _take_back(self) -> None:
+        """Undo the scheduler steps that followed a failed step, and the other updates of its batch."""
+        for before in reversed(self._failed):
+            before.restore()
+        if self._round.is_partial:
+            self._round.undo()
+
+    def draw(self, batches: Iterator[Any]) -> Any:
+        """Return the next training batch, after undoing what remains of a failed step."""
+        self.is_dealing = True
+        if engine_of(self.manager).step.started:
+            return next(batches)
+        self.manager.finish_step()
+        self._take_back()
+        self._failed.clear()
+        self._round.end()
+        self.on_batch(self._has_failed)
+        self._has_failed = False
+        batch = next(batches)
+        self._round.begin()
+        return batch
 
     # -- a checkpoint ------------------------------------------------------------------------------------
 
@@ -246,14 +286,14 @@ class PreparedLoader(LoaderProxy):
     def __iter__(self) -> Iterator[Any]:
         """Begin a step with each batch; the batches of a failed step are drawn again."""
         if not self._prepared.is_training():
+            self._prepared.is_dealing = False
             yield from iterate_whole(inner_loader(self._loader))
             return
         self._is_new_epoch = False
         batches = iter(self._batches)
         while True:
-            self._prepared.begin_again()
             try:
-                batch = next(batches)
+                batch = self._prepared.draw(batches)
             except StopIteration:
                 return
             yield batch

@@ -29,6 +29,7 @@ from ftkit.frameworks.numbers import gather, reduce, tell
 from ftkit.frameworks.prepared import Prepared, place_of, place_to_save, planned_place
 from ftkit.lightning import first_of
 from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
+from ftkit.lightning.loose_metrics import connect_metrics
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import Options, check_processes, refuse_group
 from ftkit.lightning.place import tell_rank
@@ -153,6 +154,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
             self._device_index = planned_place(self.manager)[0] % num_devices
         self._options.choose_backend(self.manager, self.root_device)
         make_atomic(self.checkpoint_io)
+        connect_metrics(self._prepared)
         super().setup_environment()
         self._update_rank()
 
@@ -217,6 +219,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
             self._num_frozen += 1
             name = f"frozen{self._num_frozen}"
             self.manager.register_state_dict_fn(name, module.load_state_dict, module.state_dict)
+            self._prepared.parts.append(module)
         return module
 
     _has_scaler = False

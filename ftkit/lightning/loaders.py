@@ -169,6 +169,11 @@ class TrainingLoaders:
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
+    @property
+    def batches(self) -> Sequence[Batches]:
+        """The stand-ins for the training loaders."""
+        return self._batches
+
     def state_dict(self) -> list[Any]:
         """Return the positions of the loaders, for a checkpoint."""
         return [batches.state_dict() for batches in self._batches]

@@ -104,6 +104,7 @@ class SharedState:
 
     def load(self, state: Any) -> None:
         """Apply a peer's state, and keep it until the next batch if hooks may run before then."""
+        self._strategy.round.note_heal()
         self.was_healed, self.is_behind = True, self._in_loop and state["in_epoch"]
         self._received = _host_copy(state) if state["in_epoch"] else None
         self._load_tensors(state, final=not state["in_epoch"])

@@ -6,6 +6,7 @@ batches that are drawn again, so that its loops and callbacks see committed step
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -17,11 +18,14 @@ import torch
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
+from ftkit.frameworks.rounds import Round
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import MetricsBefore, metrics_of
 from ftkit.lightning.progress import count_batches, count_updates
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
+
+logger = logging.getLogger(__name__)
 
 if TYPE_CHECKING:
     Base: Any
@@ -38,6 +42,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
 
     manager: Manager | None
     loaders: TrainingLoaders
+    round: Round
     _replica: Replica | None
 
     def _reset_steps(self) -> None:
@@ -50,8 +55,8 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._metrics_before: MetricsBefore | None = None
         self._substitute: tuple[Any, ...] | None = None
         """The arguments that replace Lightning's in `training_step`, for the rest of the batch."""
-        self._has_stepped = False
-        """With manual optimization: whether an optimizer has stepped in the current batch."""
+        self._stepped: list[int] = []
+        """With manual optimization: for each update in the current batch, the batches that it has used."""
         self._spans_epochs = False
         """With manual optimization: whether the running step has accumulated batches of an earlier epoch."""
         self._failed: list[ScheduleBefore] = []
@@ -122,11 +127,14 @@ class Steps(Base):  # type: ignore[misc]  # see above
                 if automatic:
                     self._repeat_accumulation(optimizer, closure)
                     continue
-                if not (self._has_stepped or self._spans_epochs) and self._in_training_step:
+                can_repeat = not self._spans_epochs and (self.round.can_undo or not self._stepped)
+                if can_repeat and self._in_training_step:
                     raise  # `_run_manually` repeats the batches
                 self._drop(optimizer)
                 output = None
-            self._num_batches, self._has_stepped = 0, True
+            if not automatic:
+                self._stepped.append(self._num_batches)
+            self._num_batches = 0
             return output
 
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
@@ -207,11 +215,13 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._substitute = tuple(arguments.values())
 
     def _run_manually(self, args: tuple[Any, ...]) -> Any:
-        """Run a manual `training_step`. If its first optimizer step fails, repeat that step's batches."""
+        """Run a manual `training_step`. If one of its optimizer steps fails, repeat all of them."""
         module = self.lightning_module
         trainer, owed = module.trainer, 0
         while True:
-            self._has_stepped = False
+            self._stepped = []
+            if self._num_batches == 1:
+                self.round.begin()
             try:
                 output = self._forward(*args)
             except _NotCommitted:
@@ -219,6 +229,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
                 for parameter, was_trained in module._param_requires_grad_state.items():
                     parameter.requires_grad = was_trained  # undo `toggle_optimizer`
                 module._param_requires_grad_state = {}
+                self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()
             else:
@@ -229,8 +240,24 @@ class Steps(Base):  # type: ignore[misc]  # see above
                 count_batches(trainer, ended=1)
             args, owed = tuple(self._draw().values()), owed - 1
 
+    def _updated_parts(self) -> list[Any]:
+        """Return the objects whose state changes with the updates of a batch."""
+        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
+        trained = [self.lightning_module, *self.optimizers, *schedulers, self.precision_plugin]
+        return [*trained, *self.loaders.batches]
+
+    def _undo_updates(self) -> None:
+        """Return to the top of `training_step`, before the updates that it has already made."""
+        assert self.manager is not None, "a step was voted on"
+        engine_of(self.manager).passes.turns.restart()
+        if self._stepped:
+            self.round.undo()
+            count_updates(self.lightning_module.trainer, begun=-len(self._stepped), ended=-len(self._stepped))
+            self._num_batches = self._stepped[0]
+
     def _drop(self, optimizer: Any) -> None:
         """Drop a manual step that cannot be repeated, and undo the scheduler steps that follow it."""
+        logger.warning("an update of %s has failed and cannot be repeated", type(optimizer).__name__)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         self._failed += [ScheduleBefore(s) for s in schedulers if s.optimizer is optimizer]
         count_updates(self.lightning_module.trainer, begun=-1, ended=-1)  # Lightning is about to add one

@@ -14,6 +14,7 @@ from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import place_of, place_to_save, planned_place, refuse_ranks
+from ftkit.frameworks.rounds import Round
 from ftkit.lightning import past
 from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
 from ftkit.lightning.collectives import Collectives
@@ -132,6 +133,7 @@ class ReplicaStrategy(Steps, Collectives):
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
         )
         self.loaders = TrainingLoaders(manager, trainer, splits=bool(self._splits_data), on_step=self._follow)
+        self.round = Round(manager, self._updated_parts)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:
             refuse_ranks(manager)

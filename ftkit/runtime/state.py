@@ -65,6 +65,8 @@ class StateRegistry:
         self.divergence = Divergence()
         self._has_looked = False
         """Whether the state was checked for a missing scheduler."""
+        self.before_save: list[Callable[[], None]] = []
+        """The callbacks that bring the parts into a consistent state before any of them is saved."""
         self.in_callback = False
         """Whether one of the script's callbacks is saving or loading a part."""
         self.received = False
@@ -89,6 +91,8 @@ class StateRegistry:
 
     def save(self) -> dict[str, object]:
         """Return the live state of all parts, sorted by name. Tensors are not copied."""
+        for settle in self.before_save:
+            settle()
         for model in () if self.beside_training else self._models.values():
             reshard(model)
         for optimizer in self._optimizers:

@@ -49,6 +49,10 @@ class Turns:
         if len(self.optimizers) < 2:
             self.following = 0
 
+    def restart(self) -> None:
+        """Record that a framework has abandoned the round, so the next step is at the top of the loop."""
+        self.following, self._waits, self._place = 0, 0, (0, 0)
+
     def take(self, optimizer: object) -> None:
         """Record that the current vote is on a step of this optimizer."""
         if len(self.optimizers) < 2:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import base64
 import copy
 import json
-import logging
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any
@@ -22,8 +21,6 @@ from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
 from ftkit.frameworks import numbers
 from ftkit.manager import Manager, engine_of
-
-logger = logging.getLogger(__name__)
 
 _NOTHING = b"null"
 """Sent in place of completions that cannot be encoded."""
@@ -50,20 +47,6 @@ class PromptBatches:
         args = trainer.args
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
         self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
-        replicas = manager.planned_replicas()
-        # The config has derived one of the two settings from the other, and does not record which one.
-        if (
-            replicas > 1
-            and per_generation != args.gradient_accumulation_steps
-            and not per_generation % replicas
-        ):
-            logger.warning(
-                "each replica generates for steps_per_generation=%d micro-batches at a time. If you have set "
-                "generation_batch_size, it counts per replica here; for DDP's behaviour, set "
-                "steps_per_generation=%d instead",
-                per_generation,
-                per_generation // replicas,
-            )
         self._committed = {"epoch": 0, "first": 0, "count": 0}
         """The data epoch, the index of rank 0's prompts in that epoch, and the micro-batches so far."""
         self._position = dict(self._committed)

@@ -21,6 +21,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, engine_of
 from ftkit.transformers import checkpoints
 from ftkit.transformers.collectives import routed
+from ftkit.transformers.generation_size import divide_generation_batch
 from ftkit.transformers.loader import EpochLoader
 from ftkit.transformers.state import TrainerParts
 
@@ -58,6 +59,7 @@ class Run:
     def train(self, train: Callable[[str | None], Any], resume: Any) -> Any:
         """Train from the newest checkpoint that can be loaded, or without one."""
         args = self._trainer.args
+        divide_generation_batch(args, self._manager.planned_replicas())
         args.ignore_data_skip = True  # the loader continues by itself
         try:
             with routed(self._trainer, self._processes):

@@ -1,6 +1,7 @@
 """Trainer, Accelerate, PEFT and TRL, compared with their own use of DDP."""
 
 import os
+from pathlib import Path
 
 import accelerate
 import datasets
@@ -15,6 +16,7 @@ from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTr
 
 from ftkit.accelerate import Accelerator
 from ftkit.transformers import FtkitCallback
+from tests.parity.adversarial import Adversaries
 from tests.parity.catalog import situation
 from tests.parity.parts import BATCH, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
 
@@ -374,3 +376,85 @@ def unprepared_loader_with_a_distributed_sampler(run):
 def stream_without_dispatch(run):
     stream = datasets.Dataset.from_list(rows()).to_iterable_dataset(4)
     return fit(run, Regression(), stream, max_steps=12, accelerator_config={"dispatch_batches": False})
+
+
+@situation(kind="options", tolerance=1e-5, moment="before_forward")
+def grpo_generation_batch_size_counts_all_replicas(run):
+    return grpo(run, generation_batch_size=16)
+
+
+@situation(kind="options", refused="ConfigError: .*generation_batch_size", oracle_size=1)
+def grpo_generation_batch_that_replicas_cannot_divide(run):
+    return grpo(run, generation_batch_size=24, num_generations=8)
+
+
+@situation(kind="healing", tolerance=1e-5, victim=0, extended=True)
+def grpo_with_a_reward_model(run):
+    judge = llama(transformers.LlamaForSequenceClassification)
+    judge.score, judge.config._name_or_path = nn.Linear(8, 1, bias=False), "judge"
+    more = {"reward_funcs": [reward, judge], "reward_processing_classes": [None, tokenizer()]}
+    options = {"num_generations": 4, "max_completion_length": 4, "shuffle_dataset": False, "max_steps": 8}
+    data = [{"prompt": sentence(i) + " "} for i in range(16)]
+    return trl_fit(run, GRPOTrainer, GRPOConfig, data, model=llama(Reproducible), more=more, **options)
+
+
+@situation(kind="healing", step=3, moment="after_step", victim=0)
+def distillation_from_a_moving_teacher_with_a_kill_at_an_epochs_end(run):
+    class Distilling(Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            x = X[inputs["labels"]]
+            with torch.no_grad():
+                for average, weight in zip(self.teacher.parameters(), self.model.parameters(), strict=True):
+                    average.lerp_(weight, 0.2)
+            return model(**inputs)["loss"] * (1 + self.teacher(x).square().mean())
+
+    given = arguments(run, num_train_epochs=3, save_strategy="epoch", train_sampling_strategy="random")
+    trainer = Distilling(Regression(), given, train_dataset=rows(), callbacks=callbacks(run))
+    trainer.teacher = mlp().requires_grad_(False)
+    return train(trainer, resume=run.ftkit or None) | {"teacher": tensors_of(trainer.teacher)}
+
+
+@situation(kind="size", moment="in_backward", victim=0, rejoins=False)
+def survivor_keeps_the_schedule_of_the_expected_replicas(run):
+    """All samples are equal, so that the gradient does not depend on the number of replicas."""
+    return fit(run, Regression(), rows(1) * 32, lr_scheduler_type="cosine", warmup_steps=0.25)
+
+
+@situation(kind="optimizers", moment="between_optimizers", victim=1)
+def accelerate_gan_loses_a_replica_between_its_updates(run):
+    accelerator, both = (Accelerator if run.ftkit else accelerate.Accelerator)(cpu=True), Adversaries()
+    optimizers, schedules = both.optimizers_and_schedules()
+    loader = DataLoader(range(32), 4, shuffle=True, generator=seeded())
+    both.generator, both.critic, loader, *rest = accelerator.prepare(
+        both.generator, both.critic, loader, *optimizers, *schedules
+    )
+    for _ in accelerator.epochs(3) if run.ftkit else range(3):
+        for batch in loader:
+            both.train_on(run, batch, accelerator.backward, rest[:2], rest[2:], schedule_steps=2)
+    return {name.replace("module.", ""): tensor for name, tensor in tensors_of(both).items()}
+
+
+@situation(kind="healing", step=6, moment="before_forward", victim=0)
+def accelerate_stops_on_a_trigger_after_a_damaged_checkpoint(run):
+    accelerator, net = (Accelerator if run.ftkit else accelerate.Accelerator)(cpu=True), mlp()
+    model, optimizer, loader = accelerator.prepare(net, sgd(net.parameters()), DataLoader(range(32), 4))
+    if Path("saved/optimizer.bin").exists():
+        Path("saved/optimizer.bin").write_bytes(b"PK half a file")
+        accelerator.load_state("saved")
+    stops = False
+    for epoch in accelerator.epochs(5) if run.ftkit else range(5):
+        for batch in loader:
+            run.reached("before_forward", accelerator.manager.current_step() if run.ftkit else 0)
+            accelerator.backward(mse(model(X[batch]), Y[batch]))
+            optimizer.step()
+            optimizer.zero_grad()
+            if epoch == 2 and 13 in batch:  # only rank 1 gets this row
+                accelerator.set_trigger()
+            if stops := accelerator.check_trigger():
+                break
+        if stops:
+            break
+        accelerator.save_state("saved")
+        accelerator.wait_for_everyone()
+        assert Path("saved/optimizer.bin").exists()
+    return tensors_of(net) | {"epoch": epoch}

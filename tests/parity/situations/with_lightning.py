@@ -1,5 +1,6 @@
 """Lightning's Trainer and Fabric, compared with their own DDP strategies."""
 
+import copy
 from pathlib import Path
 
 import lightning as L
@@ -11,6 +12,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Weigh
 
 from ftkit.lightning import FtkitStrategy
 from ftkit.lightning.fabric import FtkitStrategy as FabricStrategy
+from tests.parity.adversarial import Adversaries
 from tests.parity.catalog import situation
 from tests.parity.parts import BATCH, EpochSampler, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
 
@@ -274,10 +276,15 @@ def schedule_sized_by_estimated_stepping_batches(run):
     return fit(run, Module(optimizers=optimizers))
 
 
-def fabric_fit(run, loader, clip=None):
+def launched(run):
     where = {"strategy": FabricStrategy(), "devices": 1} if run.ftkit else {"strategy": "ddp", "devices": 2}
-    fabric, net = L.Fabric(accelerator="cpu", **where), mlp()
+    fabric = L.Fabric(accelerator="cpu", **where)
     fabric.launch()
+    return fabric
+
+
+def fabric_fit(run, loader, clip=None):
+    fabric, net = launched(run), mlp()
     optimizer = sgd(net.parameters())
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     model, optimizer, schedule = fabric.setup(net, optimizer, scheduler=schedule)
@@ -472,3 +479,133 @@ def hook_replaces_a_layer_at_the_start_of_an_epoch(run):
                 self.trainer.optimizers[0].add_param_group({"params": [*self.net[2].parameters()]})
 
     return fit(run, Regrowing(optimizers=lambda m: sgd(m.net[0].parameters())), unshuffled(run))
+
+
+def fit_adversaries(run):
+    """Train a GAN as Lightning's tutorial does. The kill in `in_backward` hits the second backward pass."""
+
+    class Adversarial(Module):
+        def training_step(self, rows):
+            losses = (self.net.generator_loss, self.net.critic_loss)
+            for optimizer, schedule, loss in zip(
+                self.optimizers(), self.lr_schedulers(), losses, strict=True
+            ):
+                self.toggle_optimizer(optimizer)
+                self.manual_backward(loss(rows))
+                optimizer.step()
+                optimizer.zero_grad()
+                schedule.step()
+                self.untoggle_optimizer(optimizer)
+
+    module = Adversarial(Adversaries(), lambda m: m.net.optimizers_and_schedules())
+    module.automatic_optimization = False
+    return fit(run, module, ddp={"find_unused_parameters": True})
+
+
+@situation(kind="optimizers", step=14, moment="in_backward", victim=0)
+def gan_loses_a_replica_in_the_second_update_of_an_epochs_last_batch(run):
+    return fit_adversaries(run)
+
+
+@situation(kind="optimizers", step=10, moment="before_forward", victim=1)
+def gan_loses_a_replica_before_its_first_update(run):
+    return fit_adversaries(run)
+
+
+@situation(kind="optimizers", step=7, moment="in_backward", victim=0)
+def fabric_gan_loses_a_replica_in_the_second_update(run):
+    fabric, both = launched(run), Adversaries()
+    optimizers, schedules = both.optimizers_and_schedules()
+    both.generator, optimizers[0], _ = fabric.setup(both.generator, optimizers[0], scheduler=schedules[0])
+    both.critic, optimizers[1], _ = fabric.setup(both.critic, optimizers[1], scheduler=schedules[1])
+    loader = fabric.setup_dataloaders(loader_of(run, shuffle=True))
+    for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
+        for rows in loader:
+            both.train_on(run, rows, fabric.backward, optimizers, schedules)
+            fabric.all_reduce(X[rows].mean())  # as a script does in order to log its loss
+    return {"generator": both.generator.state_dict(), "critic": both.critic.state_dict()}
+
+
+@situation(kind="ports", step=9, moment="in_backward", victim=1)
+def fabric_metrics_cover_all_replicas(run):
+    """The kill is in the second of three epochs, since a replica takes its part of a metric with it."""
+    fabric, net = launched(run), mlp()
+    errors = {"mse": torchmetrics.MeanSquaredError(), "rmse": torchmetrics.MeanSquaredError(squared=False)}
+    training, seen, tested = torchmetrics.MetricCollection(errors), *(torchmetrics.SumMetric() for _ in "ab")
+    model, optimizer = fabric.setup(net, sgd(net.parameters()))
+    loader, validation = fabric.setup_dataloaders(loader_of(run, range(40)), loader_of(run, range(64, 80)))
+    for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
+        for metric in (training, seen, tested):
+            metric.reset()
+        model.train()
+        for rows in loader:
+            step = fabric.strategy.manager.current_step() if run.ftkit else 0
+            run.reached("before_forward", step)
+            run.watch_backward(net, step)
+            optimizer.zero_grad()
+            output = model(X[rows])
+            training.update(output.detach(), Y[rows])
+            seen(len(rows))
+            fabric.backward(mse(output, Y[rows]))
+            optimizer.step()
+        model.eval()
+        for rows in validation:
+            tested.update(len(rows))
+        found = training.compute() | {"seen": seen.compute(), "tested": tested.compute()}
+    return tensors_of(net) | found
+
+
+@situation(kind="healing", step=6, moment="before_forward", victim=0)
+def fabric_heals_a_moving_teacher_after_a_damaged_checkpoint(run):
+    fabric, net = launched(run), mlp()
+    teacher = copy.deepcopy(net).requires_grad_(False)
+    if run.ftkit:  # DDP refuses a frozen model
+        fabric.setup_module(teacher)
+    model, optimizer = fabric.setup(net, sgd(net.parameters()))
+    loader, damaged = fabric.setup_dataloaders(loader_of(run)), Path(f"damaged{run.index}.ckpt")
+    if damaged.exists():
+        fabric.load(damaged, {"model": model, "optimizer": optimizer})
+    damaged.write_bytes(b"PK half a file")
+    for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
+        for rows in loader:
+            step = fabric.strategy.manager.current_step() if run.ftkit else 0
+            run.reached("before_forward", step)
+            optimizer.zero_grad()
+            fabric.backward(mse(model(X[rows]), Y[rows] + teacher(X[rows]) / 2))
+            optimizer.step()
+            if not run.ftkit or fabric.strategy.manager.current_step() > step:
+                for average, weight in zip(teacher.parameters(), net.parameters(), strict=True):
+                    average.lerp_(weight.detach(), 0.3)
+    return tensors_of(net) | {"teacher": tensors_of(teacher)}
+
+
+@situation(kind="healing", step=7, moment="after_step", victim=0)
+def writer_dies_at_the_end_of_an_epoch_before_the_validation(run):
+    saving = callbacks.ModelCheckpoint("checkpoints", monitor="error", save_last=True)
+    options = {"callbacks": [saving], "enable_checkpointing": True, "resume": "last", "max_epochs": 4}
+    found = fit(run, Module(), None, loader_of(run, range(64, 80)), **options)
+    return found | {"best": saving.best_model_score}
+
+
+@situation(kind="size", moment="in_backward", victim=0, rejoins=False)
+def survivor_finishes_every_epoch_alone(run):
+    """A step has fewer samples after the kill, so only the set of samples of each epoch is compared."""
+    module = Counting()
+    module.training_step = lambda rows: module.net(rows, module.current_epoch) * len(module.all_gather(rows))
+    found = fit(run, module, loader_of(run, shuffle=True))
+    return {"epochs": found["epochs"], "counts": found["net.counts"]}
+
+
+class ShuffledShard(torch.utils.data.IterableDataset):
+    """Yield one rank's rows in an order that changes with each pass."""
+
+    def __init__(self, rank):
+        self.rows, self.generator = torch.arange(32)[rank::2], seeded(rank)
+
+    def __iter__(self):
+        return iter(self.rows[torch.randperm(16, generator=self.generator)].tolist())
+
+
+@situation(kind="loaders", step=6, moment="in_backward", victim=0)
+def shuffled_stream_that_the_script_has_split(run):
+    return fit(run, Module(), loader_of(run, ShuffledShard(run.index)))

@@ -1,0 +1,59 @@
+"""Divide TRL's `generation_batch_size` among the replicas, as TRL divides it among the ranks of DDP.
+
+The config derives `steps_per_generation` from it, or the reverse, for a single process. It does not record
+which of the two the script has set, so importing this module makes `TrainingArguments` record that.
+"""
+
+from __future__ import annotations
+
+from functools import wraps
+from typing import Any
+
+from transformers import TrainingArguments
+
+from ftkit.errors import ConfigError
+
+_GIVEN = "_ftkit_generation_batch_size"
+"""The attribute of a config that holds the script's own `generation_batch_size`, which may be None."""
+
+_post_init = TrainingArguments.__post_init__
+
+
+@wraps(_post_init)
+def _record_and_post_init(args: Any) -> None:
+    if hasattr(args, "generation_batch_size"):  # TRL's configs call this before they derive anything
+        setattr(args, _GIVEN, args.generation_batch_size)
+    _post_init(args)
+
+
+TrainingArguments.__post_init__ = _record_and_post_init
+
+
+def divide_generation_batch(args: Any, replicas: int) -> None:
+    """Set a config to one replica's part of the generation batch.
+
+    Raises:
+        ConfigError: the replicas cannot divide the batch, or it is unknown which setting the script has made.
+    """
+    if not hasattr(args, "steps_per_generation"):
+        return
+    if not hasattr(args, _GIVEN):
+        steps = args.steps_per_generation
+        if replicas > 1 and steps != args.gradient_accumulation_steps and steps % replicas == 0:
+            raise ConfigError(
+                f"import ftkit.transformers before you create the {type(args).__name__}. Otherwise ftkit "
+                "cannot tell whether you have set generation_batch_size, which counts all replicas, or "
+                "steps_per_generation"
+            )
+        return
+    total = getattr(args, _GIVEN)
+    if total is None:
+        return
+    if total % (replicas * args.per_device_train_batch_size) or total % (replicas * args.num_generations):
+        raise ConfigError(
+            f"generation_batch_size={total} cannot be divided among {replicas} replicas: each part must be a "
+            f"multiple of per_device_train_batch_size={args.per_device_train_batch_size} and of "
+            f"num_generations={args.num_generations}"
+        )
+    args.generation_batch_size = total // replicas
+    args.steps_per_generation = args.generation_batch_size // args.per_device_train_batch_size
