@@ -250,7 +250,7 @@ class TrainingStep:
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
         self._salvager.wait_idle()  # The salvager may have started just before.
-        if self.started and (self.rank.error or self.collectives.failed):
+        if self._owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
             return None
         self._connections.votes.reduced = self.collectives.num_begun if self.started else 0
         try:
@@ -261,12 +261,19 @@ class TrainingStep:
         self._bound = before or binds
         return answer
 
+    @property
+    def _owes_heal(self) -> bool:
+        """Whether a lost step has ended in a quorum whose members answer nothing until they are healed."""
+        return self.rank.phase in (Phase.COMPARING, Phase.HEALING)
+
     def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
         """Run a small collective between steps, and retry it among the survivors if a member is lost.
 
         All ranks of each group must call this. Return None if the peers have already begun their next step.
         """
         self._num_questions += 1
+        self._salvager.wait_idle()
+        self._is_behind |= self._owes_heal
         while not self._is_behind:
             answer = self.ask(question)
             (failed,) = self._agree([int(answer is None)])
