@@ -105,7 +105,7 @@ def trainer_subclass_with_a_weighted_sampler(run):
     return train(Weighted(Regression(), arguments(run), train_dataset=rows(), callbacks=callbacks(run)))
 
 
-@situation(kind="options")
+@situation(kind="options", extended=True)
 def split_batches(run):
     return fit(
         run, Regression(), rows(), per_device_train_batch_size=8, accelerator_config={"split_batches": True}
@@ -129,7 +129,7 @@ def schedule_free_optimizer(run):
     )
 
 
-@situation(kind="healing")
+@situation(kind="healing", extended=True)
 def adafactor_with_early_stopping_and_the_best_model(run):
     best = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
     stop = transformers.EarlyStoppingCallback(2, early_stopping_threshold=10)
@@ -184,7 +184,7 @@ def tokens_averaged_across_devices_with_checkpointing(run):
     return fit_language_model(run, llama(), gradient_accumulation_steps=2, gradient_checkpointing=True)
 
 
-@situation(kind="healing", tolerance=1e-5)
+@situation(kind="healing", tolerance=1e-5, extended=True)
 def lora_with_dora_and_a_trained_head(run):
     config = peft.LoraConfig(
         r=2, target_modules=["q_proj", "v_proj"], use_dora=True, modules_to_save=["lm_head"]
@@ -192,7 +192,7 @@ def lora_with_dora_and_a_trained_head(run):
     return fit_language_model(run, peft.get_peft_model(llama(), config), num_train_epochs=1)
 
 
-@situation(kind="healing", tolerance=1e-5)
+@situation(kind="healing", tolerance=1e-5, extended=True)
 def prompt_tuning(run):
     config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
     return fit_language_model(run, peft.get_peft_model(llama(), config), num_train_epochs=1)
@@ -255,12 +255,12 @@ def grpo(run, **options):
     )
 
 
-@situation(kind="healing", tolerance=1e-5)
+@situation(kind="healing", tolerance=1e-5, extended=True)
 def grpo_with_one_step_for_each_generation(run):
     return grpo(run)
 
 
-@situation(kind="healing", tolerance=1e-5, moment="before_forward")
+@situation(kind="healing", tolerance=1e-5, moment="before_forward", extended=True)
 def grpo_that_reuses_its_completions(run):
     return grpo(run, num_iterations=2)
 
@@ -320,7 +320,7 @@ def batches_grouped_by_length(run):
     return fit_language_model(run, llama(), train_sampling_strategy="group_by_length")
 
 
-@situation(kind="healing", tolerance=1e-5)
+@situation(kind="healing", tolerance=1e-5, extended=True)
 def adalora_prunes_ranks_by_importance(run):
     class Allocate(transformers.TrainerCallback):
         def on_optimizer_step(self, args, state, control, model, **_):
@@ -331,13 +331,13 @@ def adalora_prunes_ranks_by_importance(run):
     return fit_language_model(run, model, Allocate(), num_train_epochs=1)
 
 
-@situation(kind="loaders", tolerance=1e-5)
+@situation(kind="loaders", tolerance=1e-5, extended=True)
 def sft_with_wrapped_packing(run):
     data = [{"text": sentence(i)} for i in range(64)]
     return trl_fit(run, SFTTrainer, SFTConfig, data, packing=True, packing_strategy="wrapped", max_length=8)
 
 
-@situation(kind="healing", tolerance=1e-5, oracle_size=1)
+@situation(kind="healing", tolerance=1e-5, oracle_size=1, extended=True)
 def dpo_with_lora_and_precomputed_reference(run):
     """Under DDP, rank 1 does not find the cache file that TRL writes for a dataset in memory."""
     more = {"peft_config": peft.LoraConfig(r=2)}
@@ -372,7 +372,7 @@ def unprepared_loader_with_a_distributed_sampler(run):
     return train(Sharded(Regression(), arguments(run), train_dataset=rows(), callbacks=callbacks(run)))
 
 
-@situation(kind="loaders", step=6)
+@situation(kind="loaders", step=6, extended=True)
 def stream_without_dispatch(run):
     stream = datasets.Dataset.from_list(rows()).to_iterable_dataset(4)
     return fit(run, Regression(), stream, max_steps=12, accelerator_config={"dispatch_batches": False})

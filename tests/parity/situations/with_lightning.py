@@ -314,7 +314,7 @@ def fabric_tells_a_sampler_the_epoch(run):
     return fabric_fit(run, loader_of(run, sampler=EpochSampler(32)))
 
 
-@situation(kind="loaders")
+@situation(kind="loaders", extended=True)
 def dictionary_of_two_training_loaders(run):
     class Paired(Module):
         def training_step(self, batch):
@@ -323,14 +323,14 @@ def dictionary_of_two_training_loaders(run):
     return fit(run, Paired(), {"long": loader_of(run), "short": loader_of(run, range(64, 80))})
 
 
-@situation(kind="options", step=7)
+@situation(kind="options", step=7, extended=True)
 def accumulation_that_changes_by_epoch(run):
     return fit(
         run, Module(), callbacks=[callbacks.GradientAccumulationScheduler({0: 1, 1: 2, 2: 3})], max_epochs=5
     )
 
 
-@situation(kind="healing")
+@situation(kind="healing", extended=True)
 def exponential_weight_averaging_callback(run):
     return fit(
         run, Module(), callbacks=[callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.7))]
