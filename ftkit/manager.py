@@ -11,6 +11,7 @@ import hashlib
 import random
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.hooks import Hook
 from ftkit.runtime.objects import Stateful, check_objects
+from ftkit.runtime.sections import section
 from ftkit.runtime.state import Load, Save
 from ftkit.runtime.telemetry import TimelineEvent
 from transport import Transport
@@ -204,6 +206,19 @@ class Manager(DeprecatedManagerNames):
     def errored(self) -> Exception | None:
         """Return the first error of this step, if any."""
         return self._engine.errored()
+
+    def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
+        """Return a context manager for a phase that is known to be slow, such as validation or saving.
+
+        `ftkit status` shows the name. Within the section, `timeout` replaces the limits for a hang: the
+        replica is killed after that many seconds without progress, and not before. Without `timeout`, it
+        counts as hung only if its peers wait for it, after ten times the manager's `timeout`. Sections may be
+        nested, and an inner section without `timeout` keeps the outer limit.
+
+        Raises:
+            ConfigError: the name is empty, or `timeout` is not a positive number.
+        """
+        return section(self._engine.step.quorums.progress, name, timeout)
 
     # -- queries -----------------------------------------------------------------------------------
 

@@ -29,7 +29,7 @@ from ftkit.errors import ConfigError
 from ftkit.lab.chaos.job import ChaosJob, trainer
 from ftkit.lab.chaos.report import as_bars, as_text
 from ftkit.lab.chaos.run import play
-from ftkit.lab.faults.kinds import ALL, ASKED_FOR, DEFAULT, LOCAL, NOT_LOCAL, PARTITIONS, TABLE
+from ftkit.lab.faults.kinds import ALL, ASKED_FOR, DEFAULT, HANGS, LOCAL, NOT_LOCAL, PARTITIONS, TABLE
 from ftkit.lab.faults.netns import missing
 from ftkit.lab.faults.plan import plan
 from ftkit.lab.faults.servers import impossible
@@ -110,7 +110,7 @@ def main(argv: list[str] | None = None) -> int:
                 "with --sync-every"
                 if name in LOCAL
                 else ""
-                if name in DEFAULT
+                if name in DEFAULT + HANGS
                 else "only if named in --faults"
             )
             print(f"{name:20} {kind.meaning}{f' ({when})' if when else ''}")

@@ -57,7 +57,10 @@ class Checkpoints:
             output_dir = Path(project.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
         project.automatic_checkpoint_naming = False  # Accelerate would delete old checkpoints first
         try:
-            with staged(Path(output_dir), self._manager.replica_id) as staging:
+            with (
+                self._manager.section("saving"),
+                staged(Path(output_dir), self._manager.replica_id) as staging,
+            ):
                 write(str(staging))
         finally:
             project.automatic_checkpoint_naming = is_automatic

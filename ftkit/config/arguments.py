@@ -42,6 +42,7 @@ class SettingArguments(TypedDict, total=False):
     outage_grace: float | None
     takeover_after: float | None
     quorum_timeout: float | None
+    hang_grace: float | None
     progress_timeout: float | str | None
     """A number of seconds, or "off"."""
     max_retries: int | None

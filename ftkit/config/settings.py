@@ -213,13 +213,18 @@ class Settings(DeprecatedSettingsNames):
         values.seconds(above=0),
         3600.0,
     )
+    hang_grace: float = _setting(
+        "a replica that was excluded because it hangs is killed after this much more time without progress",
+        values.seconds(above=0),
+        shown="2 × `timeout`",
+    )
     progress_timeout: float | None = _setting(
-        "a trainer without progress for this long is killed; `off`: never",
+        "a trainer without progress for this long is killed, even if no peer waits for it; `off`: never",
         values.seconds(above=0, or_off=True),
         shown="off",
     )
     max_retries: int = _setting(
-        "failed steps in a row that are retried; three times as many if other members are the cause",
+        "failed steps in a row that are retried; three times as many if the cause is unknown",
         values.whole(1),
         10,
     )
@@ -423,6 +428,7 @@ def _derive(found: dict[str, Any]) -> None:
     unset("collective_timeout", timeout)
     unset("join_timeout", min(timeout, found["quorum_timeout"]))
     unset("heal_timeout", 10 * timeout)
+    unset("hang_grace", 2 * timeout)
     unset("rendezvous_timeout", min(timeout, 30.0, found["join_timeout"], found["heal_timeout"]))
     unset("suspect_grace", min(0.3, found["collective_timeout"] / 4))
     unset("freeze_grace", float(found["lease_ttl"]))

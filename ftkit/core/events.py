@@ -60,8 +60,12 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     version: Version
     failed: str = ""
     """The reason why their previous quorum ended; empty if they were in no quorum."""
+    waited: bool = False
+    """Whether a rank had waited long for its peers when that quorum ended."""
     left: int = 0
     """The newest quorum that they were in. They enter no planned successor of it or of an older quorum."""
+    salvages: bool = False
+    """See `Ticket.salvages`."""
     shrink_only: bool = False
     few_will_do: bool = False
     """See `Ticket.few_will_do`."""
@@ -104,6 +108,8 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
 
     quorum_id: int
     why: str
+    waited: bool = False
+    """See `Want.waited`."""
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
@@ -141,9 +147,13 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """A rank's process has been suspended (SIGSTOP, a debugger) for `freeze_grace`, or has resumed."""
+    """A rank's process has been suspended (SIGSTOP, a debugger) for `freeze_grace`, or has resumed.
+
+    A group that hangs (`core/hang.py`) is excluded in the same way.
+    """
 
     on: bool
+    how: str = "is frozen"
 
 
 class Held(msgspec.Struct, frozen=True):

@@ -62,6 +62,9 @@ class Member:
         self.last_quorum: Quorum | None = None
         self.departed: Departed | None = None
         self.gone = self.frozen = self.silent = False
+        self._frozen_how = ""
+        self._waited_in = 0
+        """The newest quorum in which a rank of this group has waited long for its peers."""
         self._yields = 0.0
         """The time until which this member, after a suspension, lets other members lead (I9); otherwise 0."""
         self._is_past = False
@@ -112,6 +115,8 @@ class Member:
             self._on_entered(event)
         elif isinstance(event, ev.Failed):
             self._failed = event
+            if event.waited:
+                self._waited_in = max(self._waited_in, event.quorum_id)
         elif isinstance(event, ev.Leaving):
             self.leaving, self.was_asked = True, event.asked
             self._renew_ticket()
@@ -119,9 +124,9 @@ class Member:
             self._on_end(event)
         elif isinstance(event, ev.Frozen):
             self._yields = math.inf if event.on else now + self.policy.takeover_after
-            self.frozen = event.on
+            self.frozen, self._frozen_how = event.on, f"{self.replica_id} {event.how}"
             if event.on:
-                self._end_quorum(f"{self.replica_id} is frozen")
+                self._end_quorum(self._frozen_how)
             self._hold_anew()
         elif isinstance(event, ev.Held):
             if event.member:
@@ -141,6 +146,20 @@ class Member:
     def wake_at(self) -> float | None:
         """Return the time at which a `Tick` is needed even if nothing else happens."""
         return self._wake
+
+    def complaint(self) -> int:
+        """Return the id of the newest quorum that shows that peers have waited for this group in vain, or 0.
+
+        That quorum has either failed after a long wait of another member, or has formed without this group.
+        """
+        last, abort = self.last_quorum, self.seen.abort
+        if last is None or (self.leaving and not self.was_asked):
+            return 0
+        if is_left_out(self.seen, self.replica_id, last):
+            return quorum_id(self.seen)
+        if abort is None or not abort.waited or abort.by == self.replica_id:
+            return 0
+        return abort.epoch if abort.epoch > self._waited_in else 0
 
     def _notice_own_keys(self, event: ev.Listed | ev.Changed) -> None:
         """Rewrite the member key and the ticket if the key has vanished (expired lease or wiped etcd)."""
@@ -169,7 +188,7 @@ class Member:
         if self.running is not None and want.offered is not None and want.offered < self.running.id:
             return
         if want.failed:
-            self._end_quorum(want.failed)
+            self._end_quorum(want.failed, waited=want.waited)
         self.running = self.following = self.first_version = None
         # With a ticket it has left that quorum, too.
         quorum = self.seen.quorum if self.ticket is None else None
@@ -194,6 +213,7 @@ class Member:
             version=want.version,
             leaving=self.leaving,
             shrink_only=want.shrink_only,
+            salvages=want.salvages,
             few_will_do=want.few_will_do,
             unreached=want.unreached,
             stood_still=self._yields > 0,
@@ -201,17 +221,17 @@ class Member:
         )
         self._hold_anew()
 
-    def _end_quorum(self, why: str) -> None:
+    def _end_quorum(self, why: str, *, waited: bool = False) -> None:
         """Abort the quorum that the ranks are in, and its planned successor, for all their members.
 
         A replica that is still waiting to join aborts nothing. The other members continue without it.
         """
         if self.running is not None and self.inside:
-            self._leave_in_error((self.following or self.running).id, why)
+            self._leave_in_error((self.following or self.running).id, why, waited=waited)
 
-    def _leave_in_error(self, quorum_id: int, why: str) -> None:
+    def _leave_in_error(self, quorum_id: int, why: str, *, waited: bool = False) -> None:
         if self._abort is None or self._abort.epoch < quorum_id:
-            self._abort = Abort(epoch=quorum_id, by=self.replica_id, why=why)
+            self._abort = Abort(epoch=quorum_id, by=self.replica_id, why=why, waited=waited)
 
     def _on_end(self, event: ev.Died | ev.Goodbye) -> None:
         if self.departed is not None:
@@ -411,9 +431,9 @@ class Member:
             why = end_of(self.seen, self.replica_id, quorum, self.following, leaving=self.leaving)
             if self._failed is not None and self._failed.quorum_id == quorum.id:
                 why = self._failed.why
-                self._end_quorum(why)
+                self._end_quorum(why, waited=self._failed.waited)
             if self.frozen:
-                why = f"{self.replica_id} is frozen"
+                why = self._frozen_how
             if why is not None:
                 self._over[quorum.id] = left_out
                 self._out.append(ev.AbortWork(quorum.id, why, left_out))

@@ -140,6 +140,8 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     version: Version = FRESH
     leaving: bool = False
     shrink_only: bool = False
+    salvages: bool = False
+    """Whether the member asks in the background of a step, so that its script may not be waiting at all."""
     few_will_do: bool = False
     """Whether the holder has not yet reached the point in its loop at which replicas may join.
 
@@ -159,6 +161,8 @@ class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     epoch: int
     by: str = ""
     why: str = ""
+    waited: bool = False
+    """Whether the reporting member had waited long for its peers, so that one of them may hang."""
 
 
 class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

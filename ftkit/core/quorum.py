@@ -129,6 +129,8 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
 
     begun = min((view.tickets_seen.get(r, now) for r in old), default=now)
     missing = [r for r in staying if r not in candidates]  # rule 2
+    if missing and old and all(candidates[r].salvages for r in old):  # the step may be long on all members
+        return Wait(reason=f"waiting for {_names(missing)} of quorum {quorum_id(view)} to stop")
     if missing and old and now < begun + policy.join_timeout:
         waited = f"{now - begun:.1f} s of {policy.join_timeout:g} s"
         return Wait(

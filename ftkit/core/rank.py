@@ -10,6 +10,7 @@ All ranks of a group move through the phases together. They exchange their statu
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from enum import Enum
 
@@ -30,7 +31,10 @@ SERVES_AGAIN = 100
 """The number of steps after a failure to send the state before a member admits joiners again."""
 
 OTHERS = 3
-"""A rank gives up after `max_retries` own failures, or after this many times as many failures in total."""
+"""A rank gives up after `max_retries` own failures, or after this many times as many failures in total.
+
+Failures that a particular peer has caused do not count (I13).
+"""
 
 FINISHED = "finished"
 """The reason to leave when the job has finished."""
@@ -64,15 +68,19 @@ class Rank:
         max_retries: int = 10,
         init_sync: bool = True,
         digest_every: int = 0,
+        patience_s: float = math.inf,
     ) -> None:
         """Start outside of any quorum, with a model that has just been built.
 
-        The members compare their states every `digest_every` steps; 0 means never.
+        The members compare their states every `digest_every` steps; 0 means never. A step that has
+        run for `patience_s` when its quorum fails counts as slow, and not as faulty.
         """
         self.replica_id = replica_id
         self._min_replicas = min_replicas
         self._max_retries = max_retries
         self._init_sync = init_sync
+        self._patience_s = patience_s
+        self._salvaged_at = math.inf
         self.phase = Phase.OUT
         self.version = FRESH
         self.trains_since: int | None = None
@@ -91,6 +99,8 @@ class Rank:
         self.error = ""
         """The reason why the quorum has ended; empty while it works."""
         self.error_is_own = False
+        self.has_waited = False
+        """Whether this rank had waited long for its peers when the last quorum failed."""
         self.left_out = False
         """Whether the other members have continued without this group."""
         self.resumes = False
@@ -125,13 +135,18 @@ class Rank:
         """The quorum that this rank has voted to enter."""
         self._all_leave = False
         self._own_failures = self._failures = 0
+        self._failed_with: list[tuple[str, str]] = []
+        """The members, with their incarnations, of the quorums whose failures are counted."""
 
     # -- calls from any thread, at any time ------------------------------------------------------------
 
-    def fail(self, why: str, *, quorum_id: int = 0, own: bool = False, left_out: bool = False) -> bool:
+    def fail(
+        self, why: str, *, quorum_id: int = 0, own: bool = False, left_out: bool = False, waited: bool = False
+    ) -> bool:
         """Record that a quorum has failed, and return whether that is new information.
 
-        A `quorum_id` of 0 means the current quorum. `own` means that this rank is the cause.
+        A `quorum_id` of 0 means the current quorum. `own` means that this rank is the cause, and `waited`
+        means that it had waited long for its peers.
         """
         self._over = newest_quorums({**self._over, quorum_id: why or "it failed"})
         if self.following is not None and quorum_id == self.following.id:
@@ -142,6 +157,7 @@ class Rank:
         if self.error:
             return False
         self.error, self.error_is_own = why or "it failed", own
+        self.has_waited = waited
         return True
 
     def leave(self, why: str, now: float) -> None:
@@ -177,7 +193,7 @@ class Rank:
         if self._must_begin_anew(quorum):
             self.version, self._left = BROKEN, 0
         self.error, self.error_is_own = self._over.get(quorum.id, ""), False
-        self.left_out = self.joins = False
+        self.left_out = self.joins = self.has_waited = False
 
     def _must_begin_anew(self, quorum: Quorum) -> bool:
         """Return whether the keeper has discarded this member's state, as others restarted the job (I9)."""
@@ -205,18 +221,24 @@ class Rank:
         version = self.version
         words = [over, bool(self.leaving), lost, left, number, -number, -version.epoch, -version.step]
         since = [self.trains_since is None, self.trains_since or 0]
-        return [*words, *since, int(self.drift.found), *self.loop.group_status()]
+        return [*words, *since, int(self.drift.found), int(self.has_waited), *self.loop.group_status()]
 
     def apply_group_status(self, words: Sequence[int], now: float) -> None:
         """Apply the status of the group: a quorum or step that has failed for one rank has failed for all."""
-        over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, *loop = words
+        over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, waited, *loop = (
+            words
+        )
         self.drift.found = bool(differ)
+        self.has_waited = self.has_waited or bool(waited)
         if leaving:
             self.leave("another rank of the group leaves", now)
         if self.phase is Phase.COMPUTING and not self.resumes:
             if over and lost:
                 self.fail("another rank of the group cannot go on")
             elif over:
+                if now - self._salvaged_at >= self._patience_s:  # the peers may be waiting for this member
+                    self._failures = 0
+                self._salvaged_at = now
                 self.leave_quorum("another rank of the group cannot go on")
                 self.resumes = True
             return
@@ -265,17 +287,33 @@ class Rank:
 
     def _count_failure(self) -> None:
         self._own_failures += int(self.error_is_own)
-        self._failures += 1
+        self._failures = 0 if self._is_fault_of_peer() else self._failures + 1
         if self._own_failures > self._max_retries:
             self.gave_up = f"this member itself failed {self._own_failures} times in a row: {self.failed}"
         elif self._failures > OTHERS * self._max_retries:
             self.gave_up = f"a step failed {self._failures} times in a row: {self.failed}"
+
+    def _is_fault_of_peer(self) -> bool:
+        """Return whether this member holds the state, and a particular peer explains the failure (I13).
+
+        That peer is slow or hangs, has died or was restarted, or has not been able to heal. What remains are
+        failures that repeat among the same healthy members, such as an error in the script that they share.
+        """
+        assert self.quorum is not None, "a quorum has failed"
+        seats, newest = self.quorum.seats, self.quorum.newest()
+        before, self._failed_with = self._failed_with, [seat[:2] for seat in seats]
+        if self.error_is_own or self.trains_since is None or self.version < newest:
+            return False
+        has_changed = self._failures > 0 and before != self._failed_with
+        return self.has_waited or has_changed or any(seat.version < newest for seat in seats)
 
     def want(self, *, offered: int, unreached: tuple[str, ...] = ()) -> Want:
         """Return the request for the keeper. `offered` is the newest quorum that the keeper has offered."""
         return Want(
             version=self.version,
             failed=self.failed,
+            waited=self.has_waited,
+            salvages=self.resumes,
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=self._is_in_the_middle and not self.resumes,

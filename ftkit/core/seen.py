@@ -45,6 +45,8 @@ class Seen(View):
     """The incarnations that a later incarnation has replaced."""
     _seats: dict[str, Seat] = field(default_factory=dict)
     """The seats of the current quorum, by replica id."""
+    _salvaging: set[str] = field(default_factory=set)
+    """The members whose last ticket was written to salvage a step."""
 
     def absorb(self, event: ev.Listed | ev.Changed, now: float) -> None:
         """Apply a listing or a change. The cost of one member's change does not depend on the job's size."""
@@ -108,7 +110,13 @@ class Seen(View):
 
     def _look_at(self, name: str, now: float) -> None:
         """Update the times since which a member has held a ticket, and since which its seat is empty."""
-        _date(self.tickets_seen, name, standing_ticket(self, name) is not None, now)
+        ticket = standing_ticket(self, name)
+        if ticket is not None and ticket.salvages:
+            self._salvaging.add(name)
+        elif name in self._salvaging:  # its script begins to wait only now
+            self._salvaging.discard(name)
+            self.tickets_seen.pop(name, None)
+        _date(self.tickets_seen, name, ticket is not None, now)
         seat = self._seats.get(name)
         empty = seat is not None and not is_live(self, seat)
         _date(self.gone_since, name, empty, now)

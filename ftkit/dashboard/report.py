@@ -27,7 +27,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The member's state, as it appears in JSON output.
 
     It is `in epoch` (displayed as "in quorum"), `healing`, `waiting`, `spare`, `starting`, `leaving`,
-    `suspect` or `gone`.
+    `suspect`, `hung` or `gone`.
     """
     rank: int | None = None
     """The replica rank in the current quorum, or None if the group is not in that quorum."""
@@ -52,6 +52,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The steps of the script's own optimizer in local training, where `step` counts rounds."""
     inner_steps_per_s: float | None = None
     phase: str = ""
+    section: str = ""
+    """The name of the `Manager.section` that the script is in."""
     spare: bool = False
     """Whether the group is waiting for a free place because the quorum is full."""
     heals_from: tuple[str, ...] = ()
@@ -64,7 +66,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
     job: str
     state: str
-    """The job's state: `training`, `forming`, `waiting` or `empty`."""
+    """The job's state: `training`, `stalled`, `forming`, `waiting` or `empty`."""
     reason: str
     epoch: int
     epoch_time: float | None
@@ -169,12 +171,34 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
     quorum = job.quorum
     over = _why_over(job, quorum, view)
     if quorum is not None and not over:
-        return "training", ""
+        stall = _why_stalled(job, quorum)
+        return "stalled" if stall else "training", stall
     decision = decide(view, policy, now)
     if isinstance(decision, Propose):
         names = ", ".join(s.replica_id for s in decision.seats)
         return "forming", f"quorum {decision.id} may form with {names} ({decision.reason})"
     return "waiting", f"{over}; {decision.reason}" if over else decision.reason
+
+
+def _why_stalled(job: Job, quorum: Quorum) -> str:
+    """Return a reason if the quorum exists but has not committed a step for `timeout`, and otherwise ""."""
+    found = [(seat, job.stats.get(seat.replica_id)) for seat in quorum.seats]
+    known = [stats for seat, stats in found if stats is not None and stats.incarnation == seat.incarnation]
+    newest = max(((stats.epoch, stats.step) for stats in known), default=None)
+    stalled_s = max((s.stalled_s for s in known if (s.epoch, s.step) == newest), default=0.0)
+    if not stalled_s:
+        return ""
+    sections = [f"{stats.replica_id} is in section {stats.section!r}" for stats in known if stats.section]
+    return "; ".join([f"no step has been committed for at least {stalled_s:.0f} s", *sections[:4]])
+
+
+def _hang(job: Job, replica_id: str) -> str:
+    """Describe the hang of a group that its keeper has withdrawn from the job, or return ""."""
+    stats = job.stats.get(replica_id)
+    if stats is None or not stats.hang or replica_id in job.members:
+        return ""
+    gone = job.departed.get(replica_id)
+    return "" if gone is not None and gone.proves(stats.incarnation) else f"hung: {stats.hang}"
 
 
 def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
@@ -222,7 +246,12 @@ def _members(job: Job, view: View, policy: Policy, step: int | None) -> tuple[Me
     ]
     outside = sorted(set(job.members) - {seat.replica_id for seat in seats if is_live(view, seat)})
     full = 0 < policy.max_replicas <= len(seats)
-    return (*inside, *(_member(job, view, replica_id, full=full) for replica_id in outside))
+    hung = [
+        Member(replica_id=name, state="hung", live=False, note=note)
+        for name in sorted(job.stats.keys() - {seat.replica_id for seat in seats})
+        if (note := _hang(job, name))
+    ]
+    return (*inside, *(_member(job, view, replica_id, full=full) for replica_id in outside), *hung)
 
 
 def _member(
@@ -277,6 +306,7 @@ def _member(
         inner_steps=stats.inner_steps or None,
         inner_steps_per_s=stats.inner_steps_per_s or None,
         phase=stats.phase if job.quorum is None or stats.time >= job.quorum.time else "",
+        section=stats.section,
         spare=state == "spare",
         heals_from=() if heals is None else heals.sources,
         note="; ".join(filter(None, (note, _drift(stats)))),
@@ -290,6 +320,8 @@ def _end(job: Job, seat: Seat) -> tuple[str, str]:
         return "gone", f"gone: {gone.how or 'ended'}"
     if seat.replica_id in job.members:
         return "gone", "was restarted"
+    if hang := _hang(job, seat.replica_id):
+        return "hung", hang
     return "suspect", "lease expired, but the process may still be running"
 
 
@@ -314,7 +346,8 @@ def _standing(
 def remark(member: Member) -> str:
     """Combine all remarks about a member into one string."""
     heals = f"heals from {', '.join(member.heals_from[:8])}" if member.heals_from else ""
-    return "; ".join(filter(None, (heals, member.behind, member.note)))
+    section = f"in section {member.section!r}" if member.section else ""
+    return "; ".join(filter(None, (heals, section, member.behind, member.note)))
 
 
 def _drift(stats: Stats) -> str:

@@ -17,6 +17,7 @@ from ftkit.dashboard.text import clock, columns, headline, state_label
 
 _STATES = {
     "training": "bold green",
+    "stalled": "bold yellow",
     "forming": "bold blue",
     "waiting": "bold yellow",
     "empty": "bold red",
@@ -26,6 +27,7 @@ _STATES = {
     "spare": "magenta",
     "leaving": "yellow",
     "suspect": "red",
+    "hung": "red",
     "gone": "red",
 }
 _BARS = "▁▂▃▄▅▆▇█"

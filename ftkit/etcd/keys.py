@@ -46,6 +46,12 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The number of times that this replica has healed because its state had diverged."""
     drifted_at: int = 0
     """The last step at which this replica's state had diverged."""
+    section: str = ""
+    """The name of the `Manager.section` that the script is in."""
+    stalled_s: float = 0.0
+    """The seconds since the last committed step, if they exceed `timeout`; otherwise 0."""
+    hang: str = ""
+    """A description of the hang for which this replica is excluded from the job."""
 
 
 KINDS: dict[str, type] = {

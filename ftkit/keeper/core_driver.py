@@ -144,6 +144,10 @@ class CoreDriver:
         """Whether this group has been asked to leave."""
         return self._core.was_asked
 
+    def complaint(self) -> int:
+        """Return the evidence that peers have waited for this group in vain (`Member.complaint`)."""
+        return self._core.complaint()
+
     def feed_now(self, *events: ev.Event) -> None:
         """Pass events to the core immediately, and apply its effects."""
         self._check_staleness()

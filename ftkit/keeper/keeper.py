@@ -15,8 +15,11 @@ import time
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from ftkit import errors
 from ftkit.core import events as ev
+from ftkit.core.hang import Verdict
 from ftkit.core.model import FRESH
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdNoSpace, FtkitError, GroupOver, KeeperError
 from ftkit.etcd.client import Etcd
@@ -24,6 +27,7 @@ from ftkit.etcd.keys import JobKeys
 from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import Admission, Admitted, own_config
 from ftkit.keeper.core_driver import CoreDriver
+from ftkit.keeper.hangs import HangMonitor
 from ftkit.keeper.job_size import JobSize
 from ftkit.keeper.liveness import LivenessMonitor
 from ftkit.keeper.news import Herald
@@ -31,7 +35,7 @@ from ftkit.keeper.processes import pid_space
 from ftkit.keeper.progress import ProgressReader, RankProgress
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
 from ftkit.keeper.replica_group import ReplicaGroup
-from ftkit.keeper.stats import StatsSchedule, derive, describe_behind
+from ftkit.keeper.stats import StallClock, StatsSchedule, derive, describe_behind
 from transport.net import Peer
 
 logger = logging.getLogger(__name__)
@@ -76,6 +80,8 @@ class Keeper:
         """The last etcd error and its time. The text is cleared when etcd answers again."""
         self._herald = Herald(*request.launch)
         self._stats = StatsSchedule(settings.stats_interval)
+        self._stall = StallClock(settings.timeout)
+        self._hangs = HangMonitor(settings)
         self._speaks = False
         """Whether this member immediately publishes a quorum's first step on behalf of all members."""
         self._progress: ProgressReader | None = None
@@ -109,6 +115,8 @@ class Keeper:
             progress_timeout=settings.progress_timeout,
             read=self._read_progress,
             mutex=lambda rank: None if self._progress is None else self._progress.mutex(rank),
+            on_progress=self._on_progress,
+            ask_for_stacks=lambda: self._tell_all(msg.PrintStacks()),
         )
         self._server = listen_for_ranks(
             # A single rank is always on this machine.
@@ -318,11 +326,18 @@ class Keeper:
         # The metrics were deleted with the previous lease, so a new lease triggers a publication.
         lease = self._core.lease.id
         news = (first.version.epoch if self._speaks else 0, bool(self._stopped), lease)
-        last = self._stats.due(first, news, now)
+        stalled_s, hang = self._stall.read(first, now), self._hangs.describe() if self._hangs.hangs else ""
+        section = (
+            first.section_name if now - first.since >= HEARTBEAT_S else ""
+        )  # Short ones are not worth a write.
+        last = self._stats.due(first, (*news, bool(stalled_s), bool(hang), section), now)
         if last is not None:
             ranks = [self._read_progress(rank) for rank in range(self._settings.group_world_size)]
             behind = describe_behind(ranks, self._stopped, now)
-            self._core.writer.submit(derive(self._name, self._incarnation, *last, first, behind))
+            stats = derive(self._name, self._incarnation, *last, first, behind)
+            self._core.writer.submit(
+                msgspec.structs.replace(stats, section=section, stalled_s=stalled_s, hang=hang)
+            )
 
     # -- the group ends ----------------------------------------------------------------------------
 
@@ -344,7 +359,34 @@ class Keeper:
             logger.warning(
                 "%s: rank %d %s", self._name, rank, "is suspended" if is_stopped else "has resumed"
             )
-            self._core.feed_now(ev.Frozen(is_stopped))
+            if not self._hangs.hangs:
+                self._core.feed_now(ev.Frozen(is_stopped))
+
+    def _on_progress(self, ranks: dict[int, RankProgress], passed_s: float) -> None:
+        """Exclude the group if it hangs while its peers wait, and kill it if it stays hung."""
+        # In local training no step waits for a peer, and the round thread leaves a late member behind.
+        if self._is_ending or not self._is_member or self._group.hellos[0].trains_locally:
+            return
+        verdict = self._hangs.check(ranks, self._core.complaint(), passed_s)
+        if verdict is Verdict.HANGS:
+            how = f"hangs: {self._hangs.describe()}"
+            logger.warning(
+                "%s %s, and its peers have waited for it. They continue without it, and it is killed unless "
+                "it resumes within %g s (hang_grace). If this phase is just slow, put it in "
+                "manager.section() or raise `timeout`. The stacks of its threads follow",
+                self._name,
+                how,
+                self._settings.hang_grace,
+            )
+            self._liveness.print_stacks()
+            self._core.feed_now(ev.Frozen(True, how))
+            self._publish()
+        elif verdict is Verdict.IS_BACK:
+            logger.warning("%s has resumed, and joins the job again", self._name)
+            self._core.feed_now(ev.Frozen(False))
+        elif verdict is Verdict.STAYS_HUNG:
+            self._die(f"hung: {self._hangs.describe()}")
+            self._liveness.kill()
 
     def _on_end(self, rank: int, how: str) -> None:
         self._stopped.discard(rank)

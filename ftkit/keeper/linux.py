@@ -24,6 +24,13 @@ def send_signal(pidfd: int, number: signal.Signals) -> None:
     _call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
+def signal_thread(pid: int, thread_id: int, number: int) -> None:
+    """Send a signal to one thread of a process. Raise OSError if that is not possible."""
+    if not hasattr(_C, "tgkill"):
+        raise OSError("this C library cannot send a signal to a thread")
+    _checked(_C.tgkill(pid, thread_id, number))
+
+
 def make_memory(name: str) -> int:
     """Create anonymous shared memory and return its descriptor. The name is only for debugging."""
     return _checked(_C.memfd_create(name.encode(), _CLOSE_ON_EXEC))

@@ -18,6 +18,9 @@ import threading
 import time
 from collections.abc import Callable
 
+import msgspec
+
+from ftkit.keeper.hangs import SECTION_TIMEOUTS, SILENT_S, print_stacks
 from ftkit.keeper.linux import open_pidfd, send_signal
 from ftkit.keeper.processes import exit_status, is_ending, process_state
 from ftkit.keeper.progress import RankProgress, StepPhase
@@ -26,6 +29,8 @@ from ftkit.keeper.robust_mutex import RobustMutex
 logger = logging.getLogger(__name__)
 
 CHECK_S = 0.1
+_PRINT_S = 0.3
+"""The seconds that hung ranks get to print their stacks before they are killed."""
 _MOST_S = 0.3
 """The maximum seconds counted between two checks, because the keeper itself may have been suspended."""
 
@@ -41,6 +46,9 @@ class _Process:
     since: float = 0.0
     """The start of the rank's phase at the last check. The rank has been busy in it for `busy_s`."""
     busy_s: float = 0.0
+    mark: int = 0
+    silent_s: float = 0.0
+    """The seconds for which `mark` has not changed."""
     has_ended: bool = False
 
 
@@ -62,6 +70,8 @@ class LivenessMonitor:
         progress_timeout: float | None,
         read: Callable[[int], RankProgress | None],
         mutex: Callable[[int], RobustMutex | None] = lambda _: None,
+        on_progress: Callable[[dict[int, RankProgress], float], None] = lambda ranks, passed_s: None,
+        ask_for_stacks: Callable[[], None] = lambda: None,
     ) -> None:
         self._loop = loop
         self._on_end = on_end
@@ -70,6 +80,9 @@ class LivenessMonitor:
         self._progress_timeout = progress_timeout
         self._read = read
         self._mutex = mutex
+        self._ask_for_stacks = ask_for_stacks
+        self._on_progress = on_progress
+        """The callback for the progress of the running ranks, and the seconds since the last check."""
         self._processes: dict[int, _Process] = {}
         self._checked_at = 0.0
 
@@ -102,6 +115,13 @@ class LivenessMonitor:
             with contextlib.suppress(ProcessLookupError):
                 send_signal(process.descriptor, signal.SIGKILL)
 
+    def print_stacks(self) -> None:
+        """Make all ranks print the stacks of their threads."""
+        self._ask_for_stacks()
+        for rank, process in self._processes.items():
+            if not process.has_ended and process.silent_s >= SILENT_S:
+                print_stacks(process.pid, self._read(rank))
+
     def _wait_released(self, rank: int, process: _Process, mutex: RobustMutex) -> None:
         """Wait on a dedicated thread until the kernel releases the mutex that the rank's process holds."""
         try:
@@ -124,17 +144,37 @@ class LivenessMonitor:
         self._loop.call_later(CHECK_S, self._check_all)
         now = time.monotonic()
         passed, self._checked_at = min(now - self._checked_at, _MOST_S), now
-        for rank, process in self._processes.items():
-            if not process.has_ended:
-                self._check(rank, process, passed)
+        running = {rank: process for rank, process in self._processes.items() if not process.has_ended}
+        found = {rank: self._check(rank, process, passed) for rank, process in running.items()}
+        if not any(process.stopped_s for process in running.values()):
+            self._on_progress({rank: progress for rank, progress in found.items() if progress}, passed)
 
-    def _check(self, rank: int, process: _Process, passed: float) -> None:
+    def _check(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
+        """Check one rank, and return its progress unless it is suspended."""
         stops = process_state(process.pid) in ("T", "t")
         process.stopped_s = process.stopped_s + passed if stops else 0.0
         if process.is_stopped != (stops and process.stopped_s >= self._freeze_grace):
             process.is_stopped = not process.is_stopped
             self._on_stop(rank, process.is_stopped)
-        progress = None if self._progress_timeout is None or stops else self._read(rank)
+        progress = None if stops else self._current(rank, process, passed)
+        self._enforce_limit(rank, process, progress, passed)
+        return progress
+
+    def _current(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
+        """Return a rank's progress, without the waits that it cannot update because the GIL is held."""
+        progress = self._read(rank)
+        if progress is None or not progress.watchdog or progress.phase is StepPhase.LEAVING:
+            return progress
+        process.silent_s = process.silent_s + passed if progress.mark == process.mark else 0.0
+        process.mark = progress.mark
+        if process.silent_s < SILENT_S:
+            return progress
+        return msgspec.structs.replace(progress, phase=StepPhase.COMPUTE, pending=0, blocked=False)
+
+    def _enforce_limit(
+        self, rank: int, process: _Process, progress: RankProgress | None, passed: float
+    ) -> None:
+        """Kill the group if a rank has exceeded `progress_timeout`, or the limit of its section."""
         # Voting also counts as work: if no collective is pending, the training thread itself is stuck.
         works = progress is not None and progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING)
         if progress is None or not works or progress.pending or progress.since != process.since:
@@ -142,10 +182,17 @@ class LivenessMonitor:
             process.since = 0.0 if progress is None else progress.since
             return
         process.busy_s += passed
-        if self._progress_timeout is not None and process.busy_s >= self._progress_timeout:
+        limit_s, name = self._progress_timeout or math.inf, "progress_timeout"
+        if progress.section_name:
+            limit_s, name = (
+                progress.section_s or SECTION_TIMEOUTS * limit_s,
+                f"section {progress.section_name!r}",
+            )
+        if process.busy_s >= limit_s:
             process.busy_s = -math.inf
-            limit = f"{self._progress_timeout:g} s (progress_timeout)"
-            self._on_end(rank, f"hung after step {progress.version.step} for {limit}")
+            self.print_stacks()
+            self._on_end(rank, f"hung after step {progress.version.step} for {limit_s:g} s ({name})")
+            time.sleep(_PRINT_S)  # Another thread writes the proof of death meanwhile.
             self.kill()
 
 

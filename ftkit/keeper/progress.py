@@ -23,8 +23,8 @@ from ftkit.keeper.robust_mutex import SIZE, RobustMutex
 
 logger = logging.getLogger(__name__)
 
-_SLOT = 192
-_RECORD = struct.Struct("<QqqiidqddqqqqQ")
+_SLOT = 256
+_RECORD = struct.Struct("<Qqqiidqddqqqq?id48sQ")
 """The fields of `RankProgress`, followed by a copy of `mark`. The two marks differ during a write."""
 _MUTEX_AT = _SLOT - SIZE
 
@@ -64,6 +64,19 @@ class RankProgress(msgspec.Struct):
     """The number of times that the rank was healed because its state had diverged from its peers."""
     drifted_at: int = 0
     """The step at which the state last diverged."""
+    blocked: bool = False
+    """Whether a collective has waited for peers for more than a moment."""
+    watchdog: int = 0
+    """The kernel's id of the thread that reports `pending` and `blocked`, or 0."""
+    section_s: float = 0.0
+    """The time limit of the current section, or 0 if it has none."""
+    section: bytes = b""
+    """The name of the current section. The record truncates it to 48 bytes."""
+
+    @property
+    def section_name(self) -> str:
+        """The name of the current section, or "" outside of a section."""
+        return self.section.decode(errors="ignore")
 
 
 def make_progress_memory(num_ranks: int) -> int:
@@ -131,7 +144,9 @@ class ProgressReader(_Slots):
     def read(self, rank: int) -> RankProgress:
         """Return a rank's progress. Retry the read if the slot is being written concurrently."""
         for _ in range(100):
-            mark, quorum, step, phase, *rest, last = _RECORD.unpack_from(self.memory, rank * _SLOT)
+            mark, quorum, step, phase, *rest, section, last = _RECORD.unpack_from(self.memory, rank * _SLOT)
             if mark == last:
                 break
-        return RankProgress(mark, Version(quorum, step), StepPhase(phase), *rest)
+        progress = RankProgress(mark, Version(quorum, step), StepPhase(phase), *rest)
+        progress.section = section.rstrip(b"\0")
+        return progress

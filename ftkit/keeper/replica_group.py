@@ -108,8 +108,10 @@ class ReplicaGroup:
         return ev.Want(
             version=min(w.version for w in wants),
             failed=next((w.failed for w in wants if w.failed), ""),
+            waited=any(w.waited for w in wants),
             left=max(w.left for w in wants),
             shrink_only=any(w.shrink_only for w in wants),
+            salvages=all(w.salvages for w in wants),
             few_will_do=all(w.few_will_do for w in wants),
             unreached=tuple(sorted({name for w in wants for name in w.unreached})),
             trains_since=None if None in since else max(step or 0 for step in since),

@@ -74,6 +74,22 @@ def _place(progress: RankProgress) -> tuple[int, bool]:
     return progress.version.step, progress.phase is StepPhase.VOTING
 
 
+class StallClock:
+    """The time since a group last committed a step, or made an inner step of local training."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._steps: tuple[int, int] | None = None
+        self._since = 0.0
+
+    def read(self, progress: RankProgress, now: float) -> float:
+        """Return the seconds without a step if they exceed the limit, and otherwise 0."""
+        steps = (progress.committed, progress.inner_steps)
+        if steps != self._steps:
+            self._steps, self._since = steps, now
+        return now - self._since if now - self._since > self._limit_s else 0.0
+
+
 class StatsSchedule:
     """The schedule for publishing metrics, together with the last published reading."""
 

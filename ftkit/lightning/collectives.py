@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
@@ -12,15 +12,11 @@ from ftkit.errors import ConfigError
 from ftkit.frameworks.numbers import gather, reduce
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import TIMER_REFUSAL, refuse_group
+from ftkit.lightning.sections import Sections
 from ftkit.manager import Manager, engine_of
 
-if TYPE_CHECKING:
-    Base: Any
-else:
-    Base = object  # the next base class is Lightning's SingleDeviceStrategy
 
-
-class Collectives(Base):  # type: ignore[misc]  # see above
+class Collectives(Sections):
     """The methods of the strategy through which replicas exchange values."""
 
     manager: Manager | None

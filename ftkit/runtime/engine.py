@@ -29,6 +29,7 @@ from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.collectives import Collective
+from ftkit.runtime.compilation import mark_compilations
 from ftkit.runtime.connections import Connections, told_by_each
 from ftkit.runtime.exit_code import has_run_to_its_end, running_script
 from ftkit.runtime.healing import Healer
@@ -215,6 +216,7 @@ class Engine:
             self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
             welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
             self.step.quorums.progress.open(welcome.progress_file, self.settings.group_rank)
+            mark_compilations(self.step.quorums.progress, self.opened)
             self.connections.connect_group(self.bootstrap.group_store)
             self.joined = True
         if self.step.committing:

@@ -6,6 +6,7 @@ newest message of each kind and makes no decisions.
 
 from __future__ import annotations
 
+import faulthandler
 import math
 import threading
 import time
@@ -16,6 +17,9 @@ from ftkit.core import events as ev
 from ftkit.core.model import newest_quorums
 from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
+
+STDERR = 2
+"""The descriptor for stack dumps. `sys.stderr` may have been replaced by an object without one."""
 
 QUIET_S = 1.5
 """The seconds of silence after which this process may have been suspended. Heartbeats come twice a second."""
@@ -55,6 +59,8 @@ class Mailbox:
 
     def deliver(self, message: msg.ToRank) -> None:
         """Store one message from the keeper, and run its callback."""
+        if isinstance(message, msg.PrintStacks):
+            faulthandler.dump_traceback(STDERR, all_threads=True)
         with self._changed:
             if isinstance(message, ev.Offer):
                 self.offer, self.offered = message, max(self.offered, message.quorum.id)

@@ -38,10 +38,30 @@ class ProgressReporter:
             self._wait_s += now - self._phase_began
         self._now.phase, self._phase_began = phase, now
 
-    def pending(self, num: int) -> None:
-        """Record the number of collectives that are waiting for peers."""
-        self._now.pending = num
+    def return_to_script(self) -> None:
+        """Record that the rank no longer waits for a quorum, even if the script begins no step yet."""
+        if self._now.phase not in (StepPhase.COMPUTE, StepPhase.VOTING):
+            self._enter(StepPhase.COMPUTE)
+            self._go_on()
+
+    def pending(self, num: int, *, blocked: bool = False) -> None:
+        """Record the number of collectives that wait for peers, and whether one has done so for a while."""
+        self._now.pending, self._now.blocked = num, blocked
         self._write()
+
+    def watched_by(self, thread_id: int) -> None:
+        """Record the kernel's id of the thread that calls `pending` and prints the stacks."""
+        self._now.watchdog = thread_id
+
+    @property
+    def section(self) -> tuple[bytes, float]:
+        """The name and the time limit of the current section; the name is empty outside of a section."""
+        return self._now.section, self._now.section_s
+
+    def enter_section(self, name: bytes, limit_s: float) -> None:
+        """Record that the script has entered a section, or has returned to the enclosing one."""
+        self._now.section, self._now.section_s = name, limit_s
+        self._go_on()
 
     def inner_step(self) -> None:
         """Record an inner step of local training, without changing the phase. Safe on any thread."""
@@ -71,7 +91,7 @@ class ProgressReporter:
         self._writer = None
 
     def _go_on(self) -> None:
-        self._now.pending, self._now.since = 0, time.monotonic()
+        self._now.pending, self._now.blocked, self._now.since = 0, False, time.monotonic()
         self._write()
 
     def _write(self) -> None:

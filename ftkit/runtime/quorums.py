@@ -7,6 +7,7 @@ leaves the job. It does not handle gradients or votes.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -30,6 +31,7 @@ from ftkit.errors import (
 )
 from ftkit.groups.reach import unreachable
 from ftkit.keeper.client import KeeperClient
+from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.connections import Connections, first_line
 from ftkit.runtime.healing import Healer
@@ -51,6 +53,9 @@ SAVE_S = 2.0
 This is long enough after a lease has expired, and short enough not to waste the user's time. Between steps
 the survivors wait without this limit.
 """
+
+JUST_NOW_S = 0.3
+"""How recently the watchdog must have seen a long wait for it to explain a failure."""
 
 LOOK_AROUND_S = 1.0
 REPORT_WAIT_S = 10.0
@@ -82,6 +87,7 @@ class Quorums:
             max_retries=settings.max_retries,
             init_sync=settings.init_sync,
             digest_every=settings.digest_every,
+            patience_s=patience_s(settings),
         )
         self._keeper = keeper
         self.mailbox = mailbox
@@ -108,6 +114,8 @@ class Quorums:
         """The error of the last quorum that failed."""
         self.blocked_since: float | None = None
         """The monotonic time since which this rank has waited for its peers, or None."""
+        self.waited_long_at = -math.inf
+        """The monotonic time at which the watchdog last saw that a collective had waited long for peers."""
         self.finished = False
         """Whether training has reached its end."""
         self._has_discarded = False
@@ -130,10 +138,13 @@ class Quorums:
         self, error: Exception, *, quorum_id: int = 0, own: bool = False, left_out: bool = False
     ) -> bool:
         """Record that a quorum (0: the running one) has ended, and return whether that is new information."""
+        waited = not own and time.monotonic() - self.waited_long_at < JUST_NOW_S
         with self._lock:
-            news = self.rank.fail(first_line(error), quorum_id=quorum_id, own=own, left_out=left_out)
+            news = self.rank.fail(
+                first_line(error), quorum_id=quorum_id, own=own, left_out=left_out, waited=waited
+            )
             if news:
-                self.error = error
+                self.error, self.waited_long_at = error, -math.inf
         if news:
             self.record("abort", why=first_line(error))
         elif quorum_id:
@@ -149,7 +160,7 @@ class Quorums:
         self.connections.abort(why)
         self.record("aborted")
         if self.connections.group_votes is not None:  # other ranks may be in a collective that still works
-            self._keeper.send(ev.Failed(quorum.id, why))
+            self._keeper.send(ev.Failed(quorum.id, why, self.rank.has_waited))
 
     def leave(self, why: str, *, asked: bool = True) -> None:
         """Tell the keeper that this group is leaving the job, and stop waiting for other members.
@@ -224,6 +235,8 @@ class Quorums:
                 self._leave_job()
             elif until is not None or not rank.loop.is_ahead:
                 break
+        if until is None:
+            self.progress.return_to_script()
 
     def agree(self, *, can_salvage: bool = False) -> bool:
         """Exchange status with the other ranks of the group, and return whether the quorum has ended.
@@ -268,9 +281,9 @@ class Quorums:
     def _ask(self, until: float | None) -> None:
         """Request a quorum and wait for an offer. Abandon the running step at the time `until`."""
         rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
-        self.progress.mark(StepPhase.WAITING)
         self.connections.allow_meeting()
-        if until is None:
+        if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
+            self.progress.mark(StepPhase.WAITING)
             rank.give_step_up()
         if rank.version == BROKEN:
             limit = min(limit, self.settings.takeover_after)
@@ -343,7 +356,8 @@ class Quorums:
         """
         rank, quorum = self.rank, self.rank.quorum
         assert quorum is not None, "the rank is in a quorum"
-        self.progress.mark(StepPhase.CONFIGURING)
+        if can_resume is None:
+            self.progress.mark(StepPhase.CONFIGURING)
         with self._waiting():
             self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
             if not quorum.after:  # no member is training, and gradients may already be waiting

@@ -5,6 +5,8 @@ It only aborts work in flight. The recovery that follows runs on the training th
 
 from __future__ import annotations
 
+import contextlib
+import faulthandler
 import logging
 import math
 import os
@@ -13,6 +15,8 @@ import time
 from collections.abc import Callable
 
 from ftkit.groups.ballots import ALL
+from ftkit.keeper.hangs import patience_s, stack_signal
+from ftkit.runtime.mailbox import STDERR
 from ftkit.runtime.step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -22,6 +26,9 @@ ALERT_S = 0.02
 
 PARTED_S = 0.3
 """The seconds that a wait must last before the watchdog checks for replicas in different collectives."""
+
+BLOCKED_S = 0.5
+"""The seconds that a wait must last to excuse a lack of progress. A salvage causes shorter waits."""
 
 LAST_WORD_S = 1.2
 """The seconds that the training thread gets to notice that its replica group has failed."""
@@ -35,6 +42,7 @@ class Watchdog:
         self._mailbox = step.quorums.mailbox
         self._num_ranks = step.quorums.settings.group_world_size
         self._suspect_grace = step.quorums.settings.suspect_grace
+        self._patience_s = patience_s(step.quorums.settings)
         self._has_warned = False
         """Whether the warning about replicas that run different code has been logged."""
         self._stop = threading.Event()
@@ -47,16 +55,27 @@ class Watchdog:
         self._thread.join()
 
     def _run(self) -> None:
+        with contextlib.suppress(AttributeError):  # only Linux has this signal
+            faulthandler.register(stack_signal(), STDERR, all_threads=True)  # it works without the GIL
+            self._step.quorums.progress.watched_by(threading.get_native_id())
         while not self._stop.wait(ALERT_S if self._suspects()[0] else CALM_S):
             if self._step.signalled and time.monotonic() >= self._step.stays_until:
                 self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
             self._let_go_on()
-            # Report pending collectives, so that the keeper does not mistake waiting for peers for a hang.
-            self._step.quorums.progress.pending(len(self._step.waits()))
+            self._report_waits()
             self._check(self._stalled_suspect)
             self._check(self._out_of_step)
             self._check(self._step.quorums.fence)
+
+    def _report_waits(self) -> None:
+        """Report pending collectives, so that the keeper does not mistake waiting for peers for a hang."""
+        quorums, waits, now = self._step.quorums, self._step.waits(), time.monotonic()
+        waited_s = now - min(waits, default=now)
+        quorums.progress.pending(len(waits), blocked=waited_s >= min(BLOCKED_S, self._patience_s / 4))
+        # A rendezvous or a heal may be slow although no script is, and rounds have their own retries.
+        if waited_s >= self._patience_s and quorums.blocked_since is None and not self._step.by_rounds:
+            quorums.waited_long_at = now
 
     def _end_with_group(self) -> None:
         """Exit the process if another rank of the group has died and the training thread is stuck on it.
@@ -70,6 +89,7 @@ class Watchdog:
                 "exiting this process, because its training thread is stuck after a fatal error: %s",
                 self._mailbox.fatal,
             )
+            faulthandler.dump_traceback(STDERR, all_threads=True)
             logging.shutdown()
             os._exit(1)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import wraps
 from typing import Any
@@ -24,6 +25,9 @@ from ftkit.transformers.arguments import check_training_arguments
 from ftkit.transformers.run import WRAPPED, Run
 
 logger = logging.getLogger(__name__)
+
+_SECTIONS = {"evaluate": "evaluation", "predict": "evaluation", "_save_checkpoint": "saving"}
+"""The slow methods of the Trainer, with the names of their sections."""
 
 
 class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types that mypy could follow
@@ -63,13 +67,18 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         trainer.is_world_process_zero = lambda: trainer.state.is_world_process_zero
         for name, wrapper in WRAPPED.items():
             if hasattr(trainer, name):  # some private methods exist in newer versions only
-                setattr(trainer, name, self._wrap(getattr(trainer, name), wrapper))
+                setattr(trainer, name, self._wrap(getattr(trainer, name), wrapper, _SECTIONS.get(name)))
 
-    def _wrap(self, method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap(
+        self, method: Callable[..., Any], wrapper: Callable[..., Any], section: str | None
+    ) -> Callable[..., Any]:
         @wraps(method)
         def call(*args: Any, **kwargs: Any) -> Any:
             run = self._run
-            return method(*args, **kwargs) if run is None else wrapper(run, method, *args, **kwargs)
+            if run is None or self.manager is None:
+                return method(*args, **kwargs)
+            with self.manager.section(section) if section else nullcontext():
+                return wrapper(run, method, *args, **kwargs)
 
         return call
 

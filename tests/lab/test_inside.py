@@ -140,7 +140,7 @@ def test_every_kind_with_a_phase_produces_a_valid_order(tmp_path: Path) -> None:
         assert orders.waiting() == {"a"}, "it is not carried out yet"
         orders.done("a")
         assert orders.waiting() == set()
-    assert {act for act, _ in seen} == set(ACTS) - {"stop", "hang"}
+    assert {act for act, _ in seen} == set(ACTS) - {"stop"}
     assert {phase for _, phase in seen} == set(PHASES) - {"want"}
     with pytest.raises(ValueError, match="dance"):
         Order(act="dance", phase="vote")

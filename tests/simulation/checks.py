@@ -5,18 +5,20 @@ This is the omniscient observer: it sees all processes at once, which no member 
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from simulation.world import Violation
 
+from ftkit.core.hang import Verdict
 from ftkit.core.heal_plan import Plan
 from ftkit.core.model import BROKEN, FRESH, Finished, Quorum, Version
 
 if TYPE_CHECKING:
     from simulation.replica import Job
-    from simulation.trainer import Process
+    from simulation.trainer import Process, Trainer
 
 
 SAVED_EVERY = 4
@@ -63,6 +65,9 @@ class Checks:
         """The step at which a member has reported the end of the job that had trained from the start."""
         self.after_end: set[tuple[object, ...]] = set()
         """The quorums that were formed after that report."""
+        self.hung_at: dict[str, float] = {}
+        self.excluded_after: list[float] = []
+        """For each hang, the seconds until the group was excluded."""
         self.forgiving = False
         """Whether a wiped etcd may have let an unrelated job count the same numbers (I8)."""
 
@@ -188,6 +193,28 @@ class Checks:
         """A member left its quorum in error."""
         self.num_failed += 1
         self.failures.append((self.job.world.now, trainer.name, why))
+
+    def gives_up(self, process: Process) -> None:
+        """I13: a healthy member that holds the state does not exit because of a peer."""
+        if process.trainer.num_commits and process.state is not None:
+            raise Violation("I13", f"{process.name} gives up: {process.rank.gave_up}")
+
+    def hangs(self, process: Process) -> None:
+        """Record that a training thread has stopped."""
+        self.hung_at[process.incarnation] = self.job.world.now
+
+    def judged(self, trainer: Trainer, verdict: Verdict) -> None:
+        """I13: a keeper kills only a group that hangs, and excludes no group that is merely slow."""
+        stuck = [process.hang for process in trainer.ranks if process.is_stuck]
+        is_lasting = any(hang.seconds == math.inf for hang in stuck)
+        if verdict is not Verdict.IS_BACK and not is_lasting and self.job.only_hangs:
+            raise Violation(
+                "I13", f"the keeper of {trainer.name}, which is healthy, decides to {verdict.value}"
+            )
+        if verdict is Verdict.STAYS_HUNG and not stuck:
+            raise Violation("I13", f"{trainer.name} is killed although it does not hang")
+        if verdict is Verdict.HANGS and is_lasting:
+            self.excluded_after.append(self.job.world.now - self.hung_at[trainer.incarnation])
 
     def _name(self, trainer: Process) -> None:
         """I1: a version names one state."""

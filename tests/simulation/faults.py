@@ -5,11 +5,13 @@ A fault is a name, a time, a replica index and a duration; the table at the end 
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from typing import NamedTuple
 
 from simulation.replica import Job, Replica
+from simulation.trainer import HANG_POINTS, Hang
 
 from ftkit.core.model import Control
 
@@ -44,7 +46,7 @@ def strike(job: Job, fault: Fault) -> None:
     replicas = [job.replicas[name] for name in sorted(job.replicas)]
     job.world.say("fault", "%s", fault)
     job.checks.mark_fault()
-    (KINDS | LIVES)[fault.what](job, replicas[fault.who % len(replicas)], fault.seconds)
+    (KINDS | LIVES | HANGS)[fault.what](job, replicas[fault.who % len(replicas)], fault.seconds)
 
 
 def relief(job: Job) -> None:
@@ -62,6 +64,9 @@ def relief(job: Job) -> None:
         replica.set_cut(False)
         replica.mute_until = 0.0
         replica.thaw_machine()
+        if replica.trainer is not None and not job.only_hangs:  # there may be no peer that waits for it
+            for process in replica.trainer.ranks:
+                process.release()
         if replica.trainer is not None and replica.trainer.frozen:
             replica._thaw_trainer(replica.trainer)
         if replica.keeper is not None:
@@ -221,6 +226,28 @@ def _end_life(job: Job, straggler: Replica, empty: bool) -> None:
         job.world.after(job.world.between(0.2, 1.0), _come_back_empty, job)
 
 
+def _hang(job: Job, replica: Replica, seconds: float, *, in_section: bool = False) -> None:
+    """Stop the training thread of one rank at a random point, with or without the GIL."""
+    trainer, rng = replica.trainer, job.world.rng
+    if trainer is not None and not any(process.hang.point for process in trainer.ranks):
+        hang = Hang(rng.choice(HANG_POINTS), seconds, rng.random() < 0.3, 2 * seconds if in_section else 0.0)
+        rng.choice(trainer.ranks).hang = hang
+
+
+def _slow_alike(job: Job, replica: Replica, seconds: float) -> None:
+    """Make all members equally slow in the same step, as in an evaluation."""
+    trainers, point = job.trainers(), job.world.rng.choice(HANG_POINTS)
+    processes = [process for trainer in trainers for process in trainer.ranks]
+    if (
+        len({(p.version, p.rank.phase, p.is_computing) for p in processes}) > 1
+        or not processes[0].is_computing
+    ):
+        job.world.after(0.01, _slow_alike, job, replica, seconds)
+        return
+    for process in processes:
+        process.hang = Hang(point, seconds)
+
+
 KINDS: dict[str, Callable[[Job, Replica, float], None]] = {
     "crash": lambda job, replica, seconds: replica.crash(),
     "lose machine": lambda job, replica, seconds: replica.lose(),
@@ -256,6 +283,14 @@ KINDS: dict[str, Callable[[Job, Replica, float], None]] = {
     "evict": _ask("evict"),
     "kill source": _kill_source,
 }
+
+HANGS: dict[str, Callable[[Job, Replica, float], None]] = {
+    "hang": lambda job, replica, seconds: _hang(job, replica, math.inf),
+    "hang for a while": _hang,
+    "slow section": lambda job, replica, seconds: _hang(job, replica, seconds, in_section=True),
+    "slow alike": _slow_alike,
+}
+"""The keepers watch the progress of their ranks only in schedules with one of these faults."""
 
 LIVES: dict[str, Callable[[Job, Replica, float], None]] = {
     "resume": lambda job, replica, seconds: _resume(job, replica, seconds, empty=False),

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from simulation.fake_etcd import FOR_ALL, FOR_PROPOSERS, Lease, Stream
+from simulation.trainer import COLLECTIVE_S, PATIENCE_S
 from simulation.world import Pipe
 
 from ftkit.core import events as ev
+from ftkit.core.hang import HangDetector, Verdict
 from ftkit.core.model import Abort, Quorum, Run, number_by_time
 from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
@@ -31,6 +33,9 @@ TODAY = 1.8e9
 """When the simulation begins, in seconds since 1970."""
 
 RUN = Run(id="simulated")
+
+CHECK_S = 0.1
+HANG_GRACE_S = 2 * COLLECTIVE_S
 
 SILENCE_S = 1.0
 """Without word from etcd for this long, what was seen is old news."""
@@ -62,6 +67,26 @@ class Keeper:
         """Whether the ranks know what etcd holds now, so that its word means something to them (I3)."""
         self._streams = [Stream(self.etcd, self, part, self.hear) for part in FOR_ALL]
         self._more: list[Stream] = []
+        self.detector = HangDetector(PATIENCE_S, HANG_GRACE_S)
+        if replica.job.has_hangs:  # the checks would only slow down the other schedules
+            self._check_progress()
+
+    def _check_progress(self) -> None:
+        """Exclude the group if it hangs, and kill it if it stays hung."""
+        trainer = self.trainer
+        if not (self.alive and trainer.alive):
+            return
+        self.world.after(CHECK_S, self._check_progress)
+        if trainer.frozen or self.replica.machine_frozen:
+            return
+        verdict = self.detector.observe(trainer.activity(), self.machine.complaint(), CHECK_S)
+        if verdict is not None:
+            self.world.say(self.name, "keeper: %s", verdict.value)
+            self.replica.job.checks.judged(trainer, verdict)
+        if verdict is Verdict.STAYS_HUNG:
+            self.replica.crash()
+        elif verdict is not None:
+            self.hear(ev.Frozen(verdict is Verdict.HANGS, "hangs"))
 
     # -- etcd's side ------------------------------------------------------------------------------
 

@@ -38,6 +38,10 @@ class Job:
         self.islands: dict[str, int] = {}
         self.luck = Luck()
         self.kill_sources = 0
+        self.has_hangs = False
+        self.only_hangs = False
+        """Whether the only faults are hangs, slow phases and crashes, so that each delay has one culprit."""
+        self.max_retries = 1_000_000
         self.num_questions = 0
         self.num_places = 1
         self.num_steps = 0
@@ -202,7 +206,7 @@ class Replica:
 
     def _notice_freeze(self, trainer: Trainer, on: bool) -> None:
         if trainer.alive and trainer.frozen == on and self.keeper is not None and self.keeper.alive:
-            self.keeper.hear(ev.Frozen(on))
+            self.keeper.hear(ev.Frozen(on or self.keeper.detector.hangs))
 
     def _thaw_trainer(self, trainer: Trainer) -> None:
         if not trainer.alive or not trainer.frozen:

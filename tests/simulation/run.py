@@ -12,8 +12,9 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 from simulation.checks import Checks
-from simulation.faults import KINDS, LIVES, Fault, draw, relief, strike
+from simulation.faults import HANGS, KINDS, LIVES, Fault, draw, relief, strike
 from simulation.replica import Job, Replica
+from simulation.trainer import COLLECTIVE_S
 from simulation.world import Violation, World, tell
 
 from ftkit.core.machine import Member
@@ -25,6 +26,7 @@ PEACE_S = 60.0
 STEPS_IN_PEACE = 3
 QUORUMS_PER_CAUSE = 6
 MOST_BETWEEN_COMMITS_S = 1.0
+EXCLUDED_WITHIN_S = 1.3 * COLLECTIVE_S
 
 POLICY = Policy(
     join_timeout=4.0,
@@ -57,7 +59,7 @@ class Schedule:
     num_places: int = 1
     """The steps in the script's loop, each of other parameters, as for a GAN."""
     expect: str = ""
-    """`outage`, `wipe` or `planned`: that alone happens, and more is expected than in general."""
+    """`outage`, `wipe`, `planned` or `hang`: that alone happens, and more is expected than in general."""
 
 
 @dataclass
@@ -111,6 +113,9 @@ def run(
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
     job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
+    job.has_hangs = any(f.what in HANGS for f in schedule.faults)
+    if schedule.expect == "hang":
+        job.only_hangs, job.max_retries = True, 2
     outcome = Outcome(schedule)
     try:
         _play(job, schedule)
@@ -148,6 +153,8 @@ def _play(job: Job, schedule: Schedule) -> None:
         _no_step_lost(job)
     elif schedule.expect == "wipe":
         _nothing_forgotten(job)
+    elif schedule.expect == "hang" and max(job.checks.excluded_after, default=0.0) > EXCLUDED_WITHIN_S:
+        raise Violation("I6", f"a hung group was excluded only after {max(job.checks.excluded_after):.1f} s")
     elif schedule.expect == "planned" and job.checks.failures:
         when, name, why = job.checks.failures[0]
         raise Violation("planned", f"at {when:.3f} {name} lost its step: {why}")
@@ -186,7 +193,7 @@ def _all_is_well(job: Job, since: float) -> bool:
     if job.checks.final_step is not None:
         return False  # every replica must reach the end of its script, or be told that the job has finished
     trainers = [r.trainer for r in replicas]
-    if any(t is None or not t.alive for t in trainers):
+    if any(t is None or not t.alive or any(p.is_stuck for p in t.ranks) for t in trainers):
         return False
     at_work = [t for t in trainers if t is not None and t.quorum is not None]
     room = job.policy.max_replicas or len(trainers)
@@ -213,12 +220,17 @@ def _complain(job: Job) -> str:
 def _bound_quorums(job: Job, schedule: Schedule) -> None:
     """No livelock: each fault may cost some quorums, not an avalanche of them."""
     causes = len(schedule.faults) + schedule.num_replicas + job.luck.hits
+    causes += sum(int(f.seconds / COLLECTIVE_S) for f in schedule.faults if f.what == "slow section")
     if job.checks.num_quorums > QUORUMS_PER_CAUSE * causes:
         raise Violation("I6", f"livelock: {job.checks.num_quorums} quorums for {causes} causes")
 
 
 def draw_any(seed: int) -> Schedule:
     """Draw a schedule of any kind: in every eighth etcd may lose its data, many are special."""
+    if seed % 32 == 4:
+        return draw_hang(seed)
+    if seed % 32 == 20:
+        return draw_hang_among_faults(seed)
     if seed % 16 == 3:
         return draw_outage(seed)
     if seed % 16 == 11:
@@ -271,6 +283,30 @@ def draw_end(seed: int) -> Schedule:
         overshoot=rng.randint(1, 3),
         faults=tuple(sorted(faults)),
     )
+
+
+def draw_hang(seed: int) -> Schedule:
+    """Draw a schedule in which one member hangs or is slow, or all are slow. No healthy member may exit."""
+    rng = random.Random(f"hang {seed}")
+    num, what = rng.choice((2, 3, 3, 4)), rng.choice(("hang", "hang", "slow section", "slow alike"))
+    faults = [Fault(rng.uniform(3.0, 4.0), what, rng.randrange(num), rng.uniform(10.0, 25.0))]
+    if what == "slow alike":  # the death ends the quorum, although nobody waits
+        faults.append(Fault(rng.uniform(7.0, 12.0), "crash", rng.randrange(num)))
+    return Schedule(
+        seed=seed,
+        num_replicas=num,
+        expected_replicas=num,
+        min_replicas=rng.choice((1, 1, num)),
+        num_ranks=rng.choice((1, 2)),
+        faults=tuple(faults),
+        expect="hang",
+    )
+
+
+def draw_hang_among_faults(seed: int) -> Schedule:
+    """Draw a schedule in which members hang while anything else goes wrong."""
+    schedule = draw_schedule(seed, kinds=WITHOUT_WIPE + 6 * ["hang", "hang for a while"])
+    return replace(schedule, window=20.0)
 
 
 def draw_questions(seed: int) -> Schedule:

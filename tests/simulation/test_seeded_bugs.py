@@ -17,6 +17,7 @@ from simulation.run import (
     Schedule,
     draw_any,
     draw_end,
+    draw_hang,
     draw_lives,
     draw_outage,
     draw_places,
@@ -31,6 +32,7 @@ from simulation.run import (
 
 from ftkit.core import drift, heal_plan, machine, proposing, quorum, rank, seen, vote
 from ftkit.core import events as ev
+from ftkit.core.hang import Activity, HangDetector
 from ftkit.core.loop import Loop
 from ftkit.core.machine import Member
 from ftkit.core.model import BROKEN, Policy, Quorum, Version
@@ -61,6 +63,31 @@ def propose_without_compare(patch: pytest.MonkeyPatch) -> None:
         return "put"
 
     patch.setattr(keeper.Keeper, "_put_quorum", put_quorum)
+
+
+def hangs_are_not_detected(patch: pytest.MonkeyPatch) -> None:
+    """No keeper learns that the peers wait, so the salvager of a hung member joins every quorum."""
+    patch.setattr(Member, "complaint", lambda self: 0)
+
+
+def failures_of_peers_count(patch: pytest.MonkeyPatch) -> None:
+    """A member gives up after it has waited for a slow peer too often."""
+    patch.setattr(Rank, "_is_fault_of_peer", lambda self: False)
+
+
+def any_abort_is_a_complaint(patch: pytest.MonkeyPatch) -> None:
+    """A death during a phase that is slow on all members makes the survivors look hung."""
+    patch.setattr(Member, "complaint", lambda self: 0 if self.seen.abort is None else self.seen.abort.epoch)
+
+
+def sections_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    """A slow section has the same limit as any other phase."""
+    observe = HangDetector.observe
+
+    def ignoring(self: HangDetector, activity: Activity, complaint: int, passed_s: float) -> Any:
+        return observe(self, activity._replace(allowed_s=0.0), complaint, passed_s)
+
+    patch.setattr(HangDetector, "observe", ignoring)
 
 
 def skip_rule_4(patch: pytest.MonkeyPatch) -> None:
@@ -434,6 +461,7 @@ CLASH = scripted(
 )
 """Etcd loses quorum 1, and a newcomer that knows nothing of it forms a quorum 1 of its own."""
 
+HANGS = several(draw_hang)
 ANY = several(draw_any)
 TAKEOVERS = several(draw_takeover)
 HEALS = several(draw_schedule, kinds=["kill source", "bad heals", "crash", "join"])
@@ -480,6 +508,10 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (members_of_the_last_quorum_train_on, "I11", several(draw_end)),
     (a_proposal_ignores_an_end_that_it_has_not_seen, "I11", several(draw_end)),
     (the_first_replica_starts_alone, "I12", several(draw_start)),
+    (hangs_are_not_detected, "I6", HANGS),
+    (failures_of_peers_count, "I13", HANGS),
+    (any_abort_is_a_complaint, "I13", HANGS),
+    (sections_are_ignored, "I13", HANGS),
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
 ]
 

@@ -15,6 +15,8 @@ from simulation.run import (
     Schedule,
     draw_any,
     draw_end,
+    draw_hang,
+    draw_hang_among_faults,
     draw_lives,
     draw_outage,
     draw_planned,
@@ -68,7 +70,18 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
 
 @pytest.mark.parametrize(
     "draw",
-    [draw_outage, draw_wipe, draw_takeover, draw_planned, draw_lives, draw_questions, draw_start, draw_end],
+    [
+        draw_outage,
+        draw_wipe,
+        draw_takeover,
+        draw_planned,
+        draw_lives,
+        draw_questions,
+        draw_start,
+        draw_end,
+        draw_hang,
+        draw_hang_among_faults,
+    ],
 )
 @pytest.mark.parametrize(
     "seeds", [range(20), pytest.param(range(20, 150), marks=pytest.mark.extended)], ids=["first", "more"]

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from simulation.group import Group
 from simulation.world import Pipe, Violation
 
 from ftkit.core import events as ev
 from ftkit.core.drift import digest_of
+from ftkit.core.hang import PATIENCE, Activity
 from ftkit.core.model import BROKEN, Quorum, Record, Version
 from ftkit.core.rank import Phase, Rank
 
@@ -24,6 +25,10 @@ if TYPE_CHECKING:
     from simulation.replica import Replica
 
 COLLECTIVE_S, RENDEZVOUS_S, HEAL_S, SUSPECT_S, SALVAGE_S = 2.5, 1.5, 3.0, 0.3, 1.0
+PATIENCE_S = PATIENCE * COLLECTIVE_S
+BLOCKED_S = 0.4
+HANG_POINTS = ("loader", "compute", "vote", "update")
+"""Where a training thread can hang: between steps, before or after the averages, and in the optimizer."""
 DIGEST_EVERY = 8
 COMPUTE_S = (0.08, 0.2)
 """How long a member computes its gradients, from and to."""
@@ -35,6 +40,16 @@ HOPELESS_S = 15.0
 """A trainer with a half-written state that nobody can heal ends after this long."""
 
 
+class Hang(NamedTuple):
+    """A stop of the training thread when it next reaches a point."""
+
+    point: str = ""
+    seconds: float = 0.0
+    holds_gil: bool = False
+    allowed_s: float = 0.0
+    """The limit of the section around it; 0: there is no section."""
+
+
 class Trainer:
     """The processes of one replica group, which live and die together; a restarted one is another object."""
 
@@ -44,6 +59,8 @@ class Trainer:
         self.incarnation = incarnation
         self.record = Record(replica_id=self.name, incarnation=incarnation, host=f"host-{self.name}")
         self.alive, self.frozen = True, False
+        self.holds_gil = False
+        """Whether a hung thread keeps all other threads from running."""
         self.overshoots = 0
         """How many steps the script tries after the last one, because it joined within an inner loop."""
         self.is_restored = version.step > 0
@@ -83,7 +100,16 @@ class Trainer:
 
     def runs(self) -> bool:
         """Whether instructions are executed."""
-        return self.alive and not self.frozen and not self.replica.machine_frozen
+        return self.alive and not (self.frozen or self.holds_gil or self.replica.machine_frozen)
+
+    def activity(self) -> Activity:
+        """Return what the keeper reads in the progress memory."""
+        return Activity(
+            progress=[process.progress for process in self.ranks],
+            waits=not self.holds_gil and any(process.waits for process in self.ranks),
+            asks=not self.holds_gil and all(process.asks for process in self.ranks),
+            allowed_s=max(process.hang.allowed_s if process.is_stuck else 0.0 for process in self.ranks),
+        )
 
     def thaw(self) -> None:
         """What came in while the process stood still is now found, by one thread before the other."""
@@ -158,8 +184,9 @@ class Process:
         self.rank = Rank(
             self.name,
             min_replicas=job.policy.min_replicas,
-            max_retries=1_000_000,
+            max_retries=job.max_retries,
             digest_every=DIGEST_EVERY,
+            patience_s=PATIENCE_S,
         )
         self.rank.version = version
         self.state: int | None = state
@@ -199,6 +226,11 @@ class Process:
         """Which one it asks the others between two steps, counting down; 0: none."""
         self._pending: int | None = None
         self._task = 0
+        self.hang = Hang()
+        self.is_stuck = False
+        """Whether the training thread hangs. The other threads still salvage steps."""
+        self.progress = 0
+        self._doing_since = 0.0
 
     @property
     def version(self) -> Version:
@@ -206,6 +238,42 @@ class Process:
         return self.rank.version
 
     # -- the process ------------------------------------------------------------------------------
+
+    @property
+    def is_computing(self) -> bool:
+        """Whether this rank is in a step and has not sent its gradients yet."""
+        return self.rank.phase is Phase.COMPUTING and not (self._doing or self._talks or self._open)
+
+    @property
+    def asks(self) -> bool:
+        """Whether the training thread waits for a quorum."""
+        return self._asked and not self.rank.resumes
+
+    @property
+    def waits(self) -> bool:
+        """Whether this rank waits for other groups."""
+        return self.asks or (bool(self._doing) and self.world.now - self._doing_since >= BLOCKED_S)
+
+    def _is_held(self, point: str, call: Callable[..., None], *args: Any) -> bool:
+        """Return whether the training thread hangs at this point. If so, `call` is tried again later."""
+        if point and point == self.hang.point and not self.is_stuck:
+            self.world.say(self.name, "hangs: %s", self.hang)
+            self.is_stuck, self.trainer.holds_gil = True, self.hang.holds_gil
+            self.replica.job.checks.hangs(self)
+            self.world.after(self.hang.seconds, self.release)
+        if self.is_stuck:
+            self.later(0.1, call, *args)
+        return self.is_stuck
+
+    def release(self) -> None:
+        """Let the training thread continue."""
+        held_gil = self.is_stuck and self.hang.holds_gil
+        self.progress += self.is_stuck
+        self.is_stuck, self.hang = False, Hang()
+        if held_gil:
+            self.trainer.holds_gil = False
+            if self.trainer.runs():
+                self.trainer.thaw()
 
     def soon(self, delay: float, call: Callable[..., None], *args: Any) -> None:
         """Go on after a while, whatever happens meanwhile."""
@@ -311,6 +379,18 @@ class Process:
             self.cut()
         else:
             self._last = rank.quorum
+        if rank.gave_up:
+            self.replica.job.checks.gives_up(self)
+            self.replica.crash()
+            return
+        self._perform()
+
+    def _perform(self) -> None:
+        rank = self.rank
+        if not rank.resumes and rank.phase is not Phase.COMPUTING:  # otherwise the salvager is at work
+            if self._is_held("", self._perform):
+                return
+            self.progress += 1
         if rank.error and rank.phase in (Phase.MEETING, Phase.HEALING):
             self.boundary()  # not in COMPARING: the other ranks of the group wait there for what it holds
             return
@@ -328,14 +408,14 @@ class Process:
     def fail(self, why: str, *, quorum_id: int = 0, left_out: bool = False) -> None:
         """The quorum is over: end the work in flight."""
         joins = self.rank.joins
-        news = self.rank.fail(why, quorum_id=quorum_id, left_out=left_out)
+        news = self.rank.fail(why, quorum_id=quorum_id, left_out=left_out, waited=self._has_waited())
         if news:
             self.world.say(self.name, "gives quorum up: %s", why)
             self.cut()
             if not joins:
                 self.replica.job.checks.failed(self, why)
             if len(self.trainer.ranks) > 1 and self.rank.quorum is not None:
-                self.tell(ev.Failed(self.rank.quorum.id, why))
+                self.tell(ev.Failed(self.rank.quorum.id, why, self.rank.has_waited))
         phase = self.rank.phase
         if self._doing == "ask":
             if self.rank.error:
@@ -347,6 +427,9 @@ class Process:
                 self._counted(None)
             elif phase in (Phase.MEETING, Phase.COMPARING, Phase.HEALING):
                 self.boundary()
+
+    def _has_waited(self) -> bool:
+        return self._doing in ("grads", "vote", "ask") and self.world.now - self._doing_since >= PATIENCE_S
 
     def _salvage_step(self) -> None:
         """The quorum is over in the middle of a step: agree with the other ranks on whether to save that."""
@@ -536,6 +619,8 @@ class Process:
 
     def _end_lost(self) -> None:
         """The script comes to the end of a step that does not count."""
+        if self._is_held("", self._end_lost):
+            return
         self._end_step()
         self.boundary()
 
@@ -549,10 +634,15 @@ class Process:
         self._reduce()
 
     def _reduce(self) -> None:
+        if self._is_held("compute", self._reduce):
+            return
         self._pending = None
         self._collect(("grads", self.rank.version.step), COLLECTIVE_S)
 
     def _vote(self) -> None:
+        if self._is_held("vote", self._vote):
+            return
+        self.progress += 1
         quorum, step = self.rank.quorum, self.rank.version.step
         assert quorum is not None, "a vote needs a quorum"
         following = self.rank.following
@@ -573,6 +663,8 @@ class Process:
     def _counted(self, reduced: list[int] | None) -> None:
         """The vote has ended; or there was none, as the step was lost before."""
         self._end_task()
+        if self._is_held("", self._counted, reduced):
+            return
         self._end_step()
         if reduced is not None and self.trainer.fenced():
             self.rank.fail("no word from etcd for too long")
@@ -586,6 +678,11 @@ class Process:
         if not self.rank.conclude(outcome):
             self._num_discarded += self.rank.holds_result
             self.boundary()
+            return
+        self._update(quorum)
+
+    def _update(self, quorum: Quorum) -> None:
+        if self._is_held("update", self._update, quorum):
             return
         job = self.replica.job
         if self.world.chance(job.luck.update):
@@ -613,6 +710,8 @@ class Process:
 
     def _ask_others(self) -> None:
         """As `TrainingStep` does for `average_metrics`; then begin the next step."""
+        if self._is_held("loader", self._ask_others):
+            return
         if self._is_done():
             self._finish()
             return
@@ -688,7 +787,7 @@ class Process:
         self, kind: str | tuple[str, int], deadline: float | None, ballot: list[int] | None = None
     ) -> None:
         self._end_task()
-        self._doing = kind if isinstance(kind, str) else kind[0]
+        self._doing, self._doing_since = kind if isinstance(kind, str) else kind[0], self.world.now
         if self.group is None or self.rank.error:  # aborted in this moment
             self.later(0.0, self.fail, "the quorum is over")
             return
@@ -704,7 +803,7 @@ class Process:
 
     def _on_error(self, why: str) -> None:
         if self._doing == "ask" and self.group is not None:  # that of the last step, which may be over
-            self.rank.fail(why, quorum_id=self.group.quorum.id)
+            self.rank.fail(why, quorum_id=self.group.quorum.id, waited=self._has_waited())
             self._hear(answer=False)
         else:
             self.fail(why)

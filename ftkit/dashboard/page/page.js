@@ -140,7 +140,7 @@ function figures() {
   const rate = board.rates.length ? board.rates[board.rates.length - 1][1] : null;
   const inside = board.rows.filter((r) => r.rank !== null && r.steps_per_s !== null);
   const wait = inside.length ? Math.max(...inside.map((r) => r.wait_s || 0)) : null;
-  const live = Object.entries(board.counts).reduce((n, [k, v]) => n + (k === "gone" || k === "suspect" ? 0 : v), 0);
+  const live = Object.entries(board.counts).reduce((n, [k, v]) => n + (k === "gone" || k === "suspect" || k === "hung" ? 0 : v), 0);
   const age = board.epoch_time ? ` for ${duration(now() - board.epoch_time)}` : "";
   return [
     figure(board.epoch || "–", `quorum${age}${board.epoch_reason ? ` · ${board.epoch_reason}` : ""}`),

@@ -18,7 +18,6 @@ import runpy
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -64,6 +63,7 @@ class Saboteur:
         register_optimizer_step_pre_hook(self._update)
         register_optimizer_step_post_hook(self._updated)
         self._after(ProgressReporter, "mark", lambda phase, *_: MARKS.get(phase, ""))
+        self._after(ProgressReporter, "committed", lambda *_: "loader")
         self._after(Timeline, "record", lambda event, *_: EVENTS.get(event, ""))
         self._after(Handover, "offer", lambda *_: "snapshot")
         self._after(Handover, "taken", lambda *_: "merge")
@@ -131,7 +131,7 @@ class Saboteur:
         if order.act == "raise":
             raise Injected(f"injected failure in {order.phase}")
         if order.act == "hang":
-            time.sleep(order.lasting)
+            threading.Event().wait(order.lasting or None)
         elif order.act == "hold-gil":
             ctypes.PyDLL(None).usleep(int(order.lasting * 1e6))  # PyDLL does not release the GIL.
         elif order.act in SIGNALS:

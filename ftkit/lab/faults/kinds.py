@@ -30,6 +30,7 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 _kill = partial(Kind, "trainer", "kill")
+_hang = partial(Kind, "trainer", "hang")
 _machine = partial(Kind, "machine")
 _part = partial(Kind, "machine", "", "")
 _work = partial(Kind, "work")
@@ -58,6 +59,10 @@ TABLE: dict[str, Kind] = {
     "kill-source": _kill("heal", "SIGKILL to a member while it sends its state to a joining replica"),
     "raise": Kind("trainer", "raise", "forward", "an exception in the user's forward"),
     "raise-in-update": Kind("trainer", "raise", "update", "an exception in the optimizer, after the vote"),
+    "hang-in-forward": _hang("forward", "the training thread hangs in forward until its keeper kills it"),
+    "hang-in-backward": _hang("backward", "the same hang in backward"),
+    "hang-in-update": _hang("update", "the same hang in the optimizer, after the vote"),
+    "hang-in-loader": _hang("loader", "the same hang between two steps, where the data is loaded"),
     "hold-gil": _work("hold-gil", "forward", "a call holds the GIL for longer than the lease TTL", LONG),
     "flip-bit": _work("flip-bit", "backward", "flip a gradient bit before averaging: replicas stay equal"),
     "nan": _work("nan", "backward", "a NaN in one gradient: training is ruined, but no replica diverges"),
@@ -99,15 +104,17 @@ TAKES_TWO = ("kill-in-reform", "kill-in-closing", "kill-source")
 """The faults that first take out another group, so that a third group is needed to keep the state."""
 LOCAL = ("kill-in-snapshot", "kill-in-round", "kill-in-merge")
 """The faults that apply only to local training."""
-NOT_LOCAL = ("nan", "corrupt")
+HANGS = tuple(name for name in TABLE if name.startswith("hang-"))
+"""The faults that pause the job for its whole `timeout`, which is too long for a plan's defaults."""
+NOT_LOCAL = ("nan", "corrupt", *HANGS)
 """The faults that do not apply to local training."""
-ASKED_FOR = (*NOT_LOCAL, "net-flip")
+ASKED_FOR = ("nan", "corrupt", "net-flip")
 """The faults that are injected only on request, because no protocol can repair their damage."""
 OF_THREE = tuple(name for name in TABLE if name.startswith("etcd-lose-"))
 """The faults that need an etcd cluster of three servers."""
 PARTITIONS = tuple(name for name in TABLE if name.startswith("part-"))
 """The faults that need network namespaces (see `netns.missing`)."""
-_SPECIAL = {*LOCAL, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
+_SPECIAL = {*LOCAL, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
 DEFAULT = tuple(name for name in TABLE if name not in _SPECIAL)
 """The faults that a plan contains by default."""
 FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Signals) or "revoke" in n)

@@ -16,6 +16,7 @@ from ftkit.lab.faults.kinds import TABLE
 from ftkit.lab.faults.plan import Fault
 
 PHASES = {
+    "loader": 0.0,
     "forward": 0.004,
     "backward": 0.004,
     "vote": 0.001,
@@ -31,10 +32,11 @@ PHASES = {
 }
 """The phases in which a fault can be injected, with their approximate seconds for a small model.
 
-`update` is the optimizer step after the vote, and `updated` is its end. `closing` begins when the next quorum
-is known, `want` when a join request is made, `meeting` when a quorum is published, and `heal` when state is
-sent or received. In local training, `snapshot` is when a round copies the local progress, `round` is when
-that is summed over the members, and `merge` is when the result has been applied to the model.
+`update` is the optimizer step after the vote, and `updated` is its end. `loader` follows a commit. `closing`
+begins when the next quorum is known, `want` when a join request is made, `meeting` when a quorum is
+published, and `heal` when state is sent or received. In local training, `snapshot` is when a round copies the
+local progress, `round` is when that is summed over the members, and `merge` is when the result has been
+applied to the model.
 """
 
 ACTS = ("kill", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
@@ -48,7 +50,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     chance: float = 0.0
     """A number from 0 to 1 that selects the moment of a kill within the phase, or the bit to flip."""
     lasting: float = 0.0
-    """The number of seconds for which the trainer hangs or holds the GIL."""
+    """The number of seconds for which the trainer holds the GIL or hangs; a hang of 0 never ends."""
 
     def __post_init__(self) -> None:
         """Reject an unknown action or phase."""

@@ -16,7 +16,7 @@ from ftkit.lab.history import History, Life
 from ftkit.lab.journal import Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
-DEADLY = frozenset({"SIGKILL", "raise"})
+DEADLY = frozenset({"SIGKILL", "raise", "hang"})
 """The fault kinds after which a process exits with an error or without writing an `end` line."""
 
 

@@ -1,0 +1,82 @@
+"""Watch the progress of a group's ranks for a hang, and make hung ranks print their stacks.
+
+The keeper does this, because a hung trainer may hold the GIL. `core/hang.py` makes the decision.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+from collections.abc import Mapping
+
+from ftkit.config import Settings
+from ftkit.core.hang import PATIENCE, Activity, HangDetector, Verdict
+from ftkit.keeper.linux import signal_thread
+from ftkit.keeper.progress import RankProgress, StepPhase
+
+SECTION_TIMEOUTS = 10
+"""How many times `timeout` a section without its own limit may keep the peers waiting."""
+
+SILENT_S = 0.5
+"""A watchdog thread that has not written for this long cannot get the GIL, so its last report is stale."""
+
+
+def stack_signal() -> int:
+    """Return the signal on which a rank prints its stacks. Schedulers and frameworks do not use it."""
+    return signal.SIGRTMIN + 11
+
+
+def patience_s(settings: Settings) -> float:
+    """Return the seconds from which a wait for peers counts as long."""
+    return PATIENCE * min(settings.timeout, settings.collective_timeout)
+
+
+def print_stacks(pid: int, progress: RankProgress | None) -> None:
+    """Make a rank whose GIL is held print the stacks of all its threads to its standard error.
+
+    The signal goes to the watchdog thread, so that it interrupts no system call of the script. The handler
+    may crash the process if other threads run Python code meanwhile, so other ranks get `PrintStacks`.
+    """
+    if progress is not None and progress.watchdog:
+        with contextlib.suppress(OSError):
+            signal_thread(pid, progress.watchdog, stack_signal())
+
+
+class HangMonitor:
+    """The translation of the ranks' progress records for a `HangDetector`."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._detector = HangDetector(patience_s(settings), settings.hang_grace)
+        self._section_s = SECTION_TIMEOUTS * settings.timeout
+        self._ranks: Mapping[int, RankProgress] = {}
+        self._complaint = 0
+
+    @property
+    def hangs(self) -> bool:
+        """Whether the group is excluded because it hangs."""
+        return self._detector.hangs
+
+    def check(self, ranks: Mapping[int, RankProgress], complaint: int, passed_s: float) -> Verdict | None:
+        """Examine the ranks on this machine, and return what to do, if anything."""
+        self._ranks = ranks
+        if not ranks:
+            return None
+        found = ranks.values()
+        activity = Activity(
+            progress=[p.since for p in found],
+            waits=any(p.blocked or p.phase not in (StepPhase.COMPUTE, StepPhase.VOTING) for p in found),
+            asks=all(p.phase is StepPhase.WAITING for p in found),
+            allowed_s=max((p.section_s or self._section_s for p in found if p.section_name), default=0.0),
+        )
+        # A complaint counts one check later, so that a rank on another machine can first report that it has
+        # been waiting too. The ranks here have then only waited for that rank.
+        confirmed, self._complaint = min(complaint, self._complaint), complaint
+        return self._detector.observe(activity, confirmed, passed_s)
+
+    def describe(self) -> str:
+        """Say where the group hangs, and for how long."""
+        step = min((p.version.step for p in self._ranks.values()), default=0)
+        section = next(
+            (f" in section {p.section_name!r}" for p in self._ranks.values() if p.section_name), ""
+        )
+        return f"no progress for {self._detector.idle_s:.0f} s{section} after step {step}"

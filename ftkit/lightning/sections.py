@@ -1,0 +1,39 @@
+"""Put Lightning's validation and saving into sections, so that they are not mistaken for a hang."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, nullcontext
+from typing import TYPE_CHECKING, Any
+
+from ftkit.manager import Manager
+
+if TYPE_CHECKING:
+    Base: Any
+else:
+    Base = object  # the next base class is Lightning's SingleDeviceStrategy
+
+
+class Sections(Base):  # type: ignore[misc]  # see above
+    """The methods of the strategy that may take much longer than a step."""
+
+    manager: Manager | None
+    _validation: ExitStack | None = None
+
+    def on_validation_start(self) -> None:
+        """Enter the section of the validation."""
+        super().on_validation_start()
+        if self.manager is not None:
+            self._validation = ExitStack()
+            self._validation.enter_context(self.manager.section("validation"))
+
+    def on_validation_end(self) -> None:
+        """Leave the section of the validation."""
+        super().on_validation_end()
+        validation, self._validation = self._validation, None
+        if validation is not None:
+            validation.close()
+
+    def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        """Write a checkpoint within a section."""
+        with nullcontext() if self.manager is None else self.manager.section("saving"):
+            super().save_checkpoint(*args, **kwargs)

@@ -1,0 +1,35 @@
+"""Put each compilation by `torch.compile` into a section, because a replica that joins compiles alone.
+
+This module uses undocumented callbacks of torch (H7).
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack, suppress
+
+from ftkit.runtime.progress import ProgressReporter
+from ftkit.runtime.sections import section
+
+
+def mark_compilations(progress: ProgressReporter, opened: ExitStack) -> None:
+    """Register the callbacks, until `opened` is closed."""
+    handler = getattr(sys.modules.get("torch._dynamo"), "callback_handler", None)
+    if handler is None:
+        return
+    running = opened.enter_context(ExitStack())
+
+    def start(*_: object) -> None:
+        running.enter_context(section(progress, "compilation", None))
+
+    def end(*_: object) -> None:
+        running.close()
+
+    def remove() -> None:
+        with suppress(ValueError):  # `torch.compiler.reset` has removed both
+            handler.remove_start_callback(start)
+            handler.remove_end_callback(end)
+
+    handler.register_start_callback(start)
+    handler.register_end_callback(end)
+    opened.callback(remove)
