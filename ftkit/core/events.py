@@ -259,7 +259,7 @@ class AckControl(msgspec.Struct, frozen=True):
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
-    """Tell the ranks to connect to the members of this quorum, whose records are given, and to enter it.
+    """An instruction to the ranks to enter this quorum, with the records of the members to connect to.
 
     Ranks that are training enter it at the first vote in which all members of their quorum are ready. See
     `Quorum.after`.
@@ -270,7 +270,7 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
 
 
 class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
-    """Tell the ranks that this quorum has ended, and that they must abort the work in flight."""
+    """A notice to the ranks that this quorum has ended, and that they must abort the work in flight."""
 
     quorum_id: int
     why: str
@@ -279,20 +279,20 @@ class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
 
 
 class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
-    """Tell the ranks which member keys have vanished without proof of death; empty if all are back."""
+    """A notice to the ranks of the members whose keys are missing without proof of death, if any."""
 
     quorum_id: int
     names: tuple[str, ...]
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
-    """Tell the ranks why the next quorum has not formed yet."""
+    """A notice to the ranks of the reason why the next quorum has not formed yet."""
 
     reason: str
 
 
 class Leave(msgspec.Struct, frozen=True, tag="leave"):
-    """Tell the ranks to leave the job.
+    """An instruction to the ranks to leave the job.
 
     The reason is an operator's request, for the next step boundary (`drain`) or for now (`evict`), or that
     the other members have `finished`.

@@ -441,7 +441,7 @@ class Member:
                 self._doubt(quorum)
 
     def _doubt(self, quorum: Quorum) -> None:
-        """Tell the ranks which member keys have vanished without proof of death."""
+        """Report to the ranks which member keys have vanished without proof of death."""
         missing = suspects(self.seen, self.replica_id, quorum)
         if missing != self._suspects.get(quorum.id, ()):
             self._suspects[quorum.id] = missing
@@ -480,7 +480,7 @@ class Member:
             self._sleep_until(answer.until)
 
     def _explain(self, reason: str) -> None:
-        """Tell the ranks why no quorum has formed yet, if they are waiting for one."""
+        """Report to the ranks why no quorum has formed yet, if they are waiting for one."""
         if self.want is not None and reason and not self.leaving:
             self._emit("waiting", ev.Waiting(reason), once=True)
 

@@ -151,7 +151,7 @@ class TrainingLoaders:
         return int(self._trainer.current_epoch)
 
     def _follow(self, number: int, remaining: int | None) -> None:
-        """Tell Lightning where the epoch ends, after loader `number` has yielded a batch."""
+        """Update Lightning's epoch length after loader `number` has yielded a batch."""
         self._remaining[number] = remaining
         if self._trainer.fit_loop._combined_loader._mode == "min_size":
             if number == len(self._batches) - 1:

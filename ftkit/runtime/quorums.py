@@ -163,7 +163,7 @@ class Quorums:
             self._keeper.send(ev.Failed(quorum.id, why, self.rank.has_waited))
 
     def leave(self, why: str, *, asked: bool = True) -> None:
-        """Tell the keeper that this group is leaving the job, and stop waiting for other members.
+        """Notify the keeper that this group is leaving the job, and stop waiting for other members.
 
         `asked` means that an operator or a signal requested it before training had ended here.
         """
@@ -431,7 +431,7 @@ class Quorums:
                 logger.info(text, plan.version, num / 1e6, seconds, rate, names)
 
     def warn_of_discarded_step(self) -> None:
-        """Tell the user, once, that the script has made a step after the end of the job."""
+        """Log once that the script has made a step after the end of the job."""
         if self.rank.holds_result and not self._has_discarded:
             self._has_discarded = True
             logger.warning(
@@ -467,7 +467,7 @@ class Quorums:
         raise Left(f"left the job gracefully ({why})")
 
     def say_goodbye(self, *, planned: bool = False, how: str = "left", finished: bool = False) -> None:
-        """Tell the keeper that this process exits gracefully, and wait until etcd has recorded it.
+        """Notify the keeper that this process exits gracefully, and wait until etcd has recorded it.
 
         `finished` means that training has reached its end, so that a replica that restarts has nothing left
         to do.

@@ -148,4 +148,4 @@ class Watchdog:
                 "shared state such as current_step(). To skip a batch, skip it before its backward pass "
                 "(docs/data.md)"
             )
-        return "the replicas are at different places of their scripts"
+        return "the replicas are at different points in their scripts"

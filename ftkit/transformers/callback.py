@@ -129,7 +129,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().end_epoch(control)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Let all replicas know the best checkpoint."""
+        """Record the best checkpoint on all replicas."""
         self._running().find_best_checkpoint()
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -1,6 +1,6 @@
 """The invariants of the design, checked at each commit, vote, heal and quorum while the simulation runs.
 
-This is the omniscient observer: it sees all processes at once, which no member ever can.
+Unlike a member, the checker sees the state of all processes at once.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ if TYPE_CHECKING:
 
 
 SAVED_EVERY = 4
-"""Steps from one checkpoint that all can read to the next."""
+"""The number of steps between two checkpoints in shared storage."""
 
 
 @dataclass
 class Lived:
-    """What is known of one quorum that was entered."""
+    """The record of one quorum that members have entered."""
 
     quorum: Quorum
     base: Version | None = None
-    """The version that its first commit started from."""
+    """The version from which the quorum's first commit started."""
     commits: dict[int, float] = field(default_factory=dict)
-    """When each step was first committed."""
+    """The time at which each step was first committed."""
 
 
 class Checks:
-    """Watches a job."""
+    """The observer that checks the invariants of one job."""
 
     def __init__(self, job: Job) -> None:
-        """Begin with nothing seen."""
+        """Create a checker with an empty history."""
         self.job = job
         self.quorums: dict[tuple[int, int], tuple[object, ...]] = {}
         self.lived: dict[tuple[object, ...], Lived] = {}
         self.states: dict[tuple[int, Version], int] = {(place, FRESH): 1 for place in range(job.num_ranks)}
         self.starts: dict[tuple[object, ...], tuple[Version, int]] = {}
         self.held: dict[tuple[int, object], dict[str, dict[int, int]]] = {}
-        """What the members of a quorum held when they compared it: by name, then by place."""
+        """The states that the members of a quorum held at their comparison, by replica id and rank."""
         self.has_drifted = False
         self.given_up: dict[int, set[str]] = {}
         self.num_quorums = 0
@@ -56,23 +56,23 @@ class Checks:
         self.last_commit = 0.0
         self.longest_gap = 0.0
         self.first_fault: tuple[int, dict[str, int]] | None = None
-        """At the first fault: how many quorums there were, and the step of each incarnation."""
+        """The number of quorums and the step of each incarnation at the time of the first fault."""
         self.clusters: dict[tuple[object, ...], int] = {}
-        """In which of etcd's lives a quorum was first written: a wiped etcd cannot keep I3 by itself."""
+        """The etcd cluster id under which each quorum was first written. A wiped etcd cannot ensure I3."""
         self.newest = (0, job.etcd.cluster)
-        """The highest number of a quorum, and in which of etcd's lives that was written."""
+        """The highest quorum id, and the etcd cluster id under which it was written."""
         self.final_step: int | None = None
-        """The step at which a member has reported the end of the job that had trained from the start."""
+        """The step at which a member that had trained from the start reported the end of the job."""
         self.after_end: set[tuple[object, ...]] = set()
-        """The quorums that were formed after that report."""
+        """The quorums that were formed after a member reported the end of the job."""
         self.hung_at: dict[str, float] = {}
         self.excluded_after: list[float] = []
         """For each hang, the seconds until the group was excluded."""
         self.forgiving = False
-        """Whether a wiped etcd may have let an unrelated job count the same numbers (I8)."""
+        """Whether etcd may be wiped, so that an unrelated job may reuse the same quorum ids (I8)."""
 
     def mark_fault(self) -> None:
-        """A fault strikes: remember how things stood before the first."""
+        """Record the state of the job if this is the first fault."""
         if self.first_fault is None:
             steps = {t.incarnation: t.version.step for t in self.job.trainers()}
             self.first_fault = (self.num_quorums, steps)
@@ -82,7 +82,7 @@ class Checks:
     # -- etcd -------------------------------------------------------------------------------------
 
     def put(self, key: str, value: object) -> None:
-        """A key was written."""
+        """Check a write to etcd."""
         if isinstance(value, Finished):
             trainer = self.job.replicas[value.by].trainer
             if trainer is not None and trainer.num_commits == value.version.step == self.job.num_steps:
@@ -110,7 +110,7 @@ class Checks:
             raise Violation("I12", f"the first quorum has {len(first.seats)} members after {now:.2f} s")
 
     def _number(self, quorum: Quorum) -> bool:
-        """I9: numbers rise whatever becomes of etcd; say whether this is the first in an emptied one."""
+        """Check I9: quorum ids rise even if etcd is wiped. Return True for the first quorum after a wipe."""
         newest, cluster = self.newest
         if (quorum.id, quorum.seats) in self.clusters or self.job.etcd.cluster == cluster:
             self.newest = max(self.newest, (quorum.id, self.job.etcd.cluster))
@@ -121,7 +121,7 @@ class Checks:
         return True
 
     def _agree(self, quorum: Quorum) -> None:
-        """I2: one member list for one number."""
+        """Check I2: each quorum id has exactly one member list."""
         ids = tuple((s.replica_id, s.incarnation) for s in quorum.seats)
         known = self.quorums.setdefault((self.job.etcd.cluster if self.forgiving else 0, quorum.id), ids)
         if known != ids and not self.forgiving:
@@ -132,7 +132,7 @@ class Checks:
     # -- members ----------------------------------------------------------------------------------
 
     def enter(self, trainer: Process, quorum: Quorum, plan: Plan) -> None:
-        """A member has met the others of a quorum."""
+        """Check a member that has completed the rendezvous of a quorum."""
         self._agree(quorum)
         seat = quorum.seat(trainer.name)
         if seat is None or seat.incarnation != trainer.incarnation:
@@ -153,7 +153,7 @@ class Checks:
                 raise Violation("I4", f"{restored.name} keeps its checkpoint, and {other.name} has trained")
 
     def served(self, sources: list[Process], plan: Plan) -> None:
-        """Some members served their state to one that heals."""
+        """Check the sources that have sent their state to a healing member."""
         for source in sources:
             if source.state is None or source.version == BROKEN:
                 raise Violation("I5", f"{source.name} serves a half-written state")
@@ -164,14 +164,14 @@ class Checks:
         self._right(sources[0], plan)
 
     def compares(self, trainer: Process) -> None:
-        """A member is about to tell the others what it holds."""
+        """Record the state that a member is about to compare with its peers."""
         quorum, plan = trainer.rank.quorum, trainer.rank.plan
         if quorum is not None and plan is not None and trainer.version == plan.version and trainer.state:
             held = self.held.setdefault((quorum.id, quorum.seats), {})
             held.setdefault(trainer.name, {})[trainer.place] = trainer.state
 
     def _right(self, source: Process, plan: Plan) -> None:
-        """I10: what is served is what most members held, whoever is to receive it."""
+        """Check I10: the state that a source sends is the state that most members held."""
         quorum = source.rank.quorum
         assert quorum is not None, "it serves the members of one"
         held = self.held.get((quorum.id, quorum.seats), {})
@@ -181,16 +181,16 @@ class Checks:
             raise Violation("I10", f"{source.name} serves a state that most others do not hold")
 
     def _equality(self) -> str:
-        """Name the invariant that is broken when two states under one version differ."""
+        """Return the invariant that is violated if two states with the same version differ."""
         return "I10" if self.has_drifted else "I1"
 
     def voted_ok(self, trainer: Process) -> None:
-        """A member voted to commit."""
+        """Check I5 for a member that has voted to commit."""
         if trainer.state is None or trainer.version == BROKEN:
             raise Violation("I5", f"{trainer.name} votes ok with a half-written state")
 
     def failed(self, trainer: Process, why: str) -> None:
-        """A member left its quorum in error."""
+        """Record that a member has left its quorum because of an error."""
         self.num_failed += 1
         self.failures.append((self.job.world.now, trainer.name, why))
 
@@ -217,21 +217,21 @@ class Checks:
             self.excluded_after.append(self.job.world.now - self.hung_at[trainer.incarnation])
 
     def _name(self, trainer: Process) -> None:
-        """I1: a version names one state."""
+        """Check I1: each version identifies exactly one state."""
         version, state = trainer.version, trainer.state
         assert state is not None, "a state was committed"
         if self.states.setdefault((trainer.place, version), state) != state and not self.forgiving:
             raise Violation(self._equality(), f"{trainer.name} holds another state under {version}")
 
     def commit(self, trainer: Process, quorum: Quorum, before: Version, state: int | None) -> None:
-        """A member committed a step of a quorum."""
+        """Check a step that a member has committed in a quorum."""
         now = self.job.world.now
         if state is None:
             raise Violation("I5", f"{trainer.name} committed onto a half-written state")
         if (quorum.id, quorum.seats) in self.after_end and not self._repeats_last_step(trainer, quorum):
             raise Violation("I11", f"{trainer.name} commits {trainer.version} after the job has finished")
         self.has_drifted = self.has_drifted or trainer.drifted
-        if not trainer.drifted:  # else it has until the next comparison
+        if not trainer.drifted:  # A diverged member may differ until the next comparison.
             self._same_start(trainer, quorum, before, state)
             self._name(trainer)
         lived = self.lived[quorum.id, quorum.seats]
@@ -258,7 +258,7 @@ class Checks:
         return trainer.version.step == self.final_step and quorum.newest().step == trainer.version.step - 1
 
     def _same_start(self, trainer: Process, quorum: Quorum, before: Version, state: int) -> None:
-        """I1: all members of a quorum begin a step with one state."""
+        """Check I1: all members of a quorum begin a step with the same state."""
         key = (quorum.id, quorum.seats, before.step, trainer.place)
         if self.starts.setdefault(key, (before, state)) != (before, state):
             raise Violation(
@@ -267,7 +267,7 @@ class Checks:
             )
 
     def _no_split_brain(self, trainer: Process, lived: Lived) -> None:
-        """I3: once a later quorum commits, an earlier one may at most finish the step that was in doubt."""
+        """Check I3: after a later quorum commits, an earlier one may only finish its in-doubt step."""
         mine = {(s.replica_id, s.incarnation) for s in lived.quorum.seats}
         for other in self.lived.values():
             if other.quorum.id <= lived.quorum.id or not other.commits:
@@ -288,9 +288,10 @@ class Checks:
         return self.clusters.get((lived.quorum.id, lived.quorum.seats), 1)
 
     def _keep_lineage(self, lived: Lived) -> None:
-        """I1: a quorum goes on from where the last one stopped, but for the step in doubt.
+        """Check I1: a quorum continues where the previous quorum stopped, except for an in-doubt step.
 
-        Unless all who hold the newer state are dead, or have been gone for so long that they are replaced.
+        This does not apply if all members with the newer state are dead, or were absent for long enough to be
+        replaced.
         """
         assert lived.base is not None, "called at the first commit"
         gone = self.given_up.get(lived.quorum.id, set())
@@ -301,7 +302,7 @@ class Checks:
             if trainer.ranks[0].state is None or version <= lived.base or version.epoch >= lived.quorum.id:
                 continue
             if (trainer.name, trainer.incarnation) not in before:
-                continue  # rule 4 asks the members of the last quorum only
+                continue  # Rule 4 considers only the members of the previous quorum.
             if version.step - lived.base.step > 1 and trainer.incarnation not in gone:
                 disjoint = not set(before) & {(s.replica_id, s.incarnation) for s in lived.quorum.seats}
                 raise Violation(

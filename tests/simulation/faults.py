@@ -1,6 +1,6 @@
-"""What goes wrong, and when: drawn from a seed, or written down by a test.
+"""The faults of the simulation, which are drawn from a seed or listed by a test.
 
-A fault is a name, a time, a replica index and a duration; the table at the end says what each name does.
+A fault has a name, a time, a replica index and a duration. The tables at the end map names to functions.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ftkit.core.model import Control
 
 
 class Fault(NamedTuple):
-    """One thing that goes wrong."""
+    """One scheduled fault."""
 
     at: float
     what: str
@@ -29,7 +29,7 @@ class Fault(NamedTuple):
 
 
 def draw(rng: random.Random, *, window: float, most: int, kinds: list[str]) -> list[Fault]:
-    """Draw some faults; a second one often follows closely on the first."""
+    """Draw random faults. A fault often follows closely after the previous one."""
     faults = []
     at = rng.uniform(0.0, window)
     for _ in range(rng.randint(1, most)):
@@ -42,7 +42,7 @@ def draw(rng: random.Random, *, window: float, most: int, kinds: list[str]) -> l
 
 
 def strike(job: Job, fault: Fault) -> None:
-    """Let a fault happen now."""
+    """Inject a fault now."""
     replicas = [job.replicas[name] for name in sorted(job.replicas)]
     job.world.say("fault", "%s", fault)
     job.checks.mark_fault()
@@ -50,7 +50,7 @@ def strike(job: Job, fault: Fault) -> None:
 
 
 def relief(job: Job) -> None:
-    """End all that still goes wrong."""
+    """End all faults that are still active."""
     job.world.say("fault", "no more faults from here on")
     job.islands.clear()
     job.kill_sources = 0
@@ -90,7 +90,7 @@ def _cut(job: Job, replica: Replica, seconds: float) -> None:
 
 
 def _island(job: Job, replica: Replica, seconds: float) -> None:
-    """Part one member from the others; etcd is still reached."""
+    """Partition one member from its peers, while it can still reach etcd."""
     job.islands[replica.name] = job.world.rng.randint(1, 2)
     job.world.after(seconds, job.islands.pop, replica.name, None)
 
@@ -120,7 +120,7 @@ def _recover(job: Job, frozen_for: float) -> None:
 
 
 def _wipe(job: Job, replica: Replica, seconds: float) -> None:
-    """Etcd goes down and comes back without its data."""
+    """Stop etcd, and restart it without its data."""
     if job.etcd.up:
         job.world.say("etcd", "is down")
         job.etcd.stop()
@@ -142,7 +142,7 @@ def _slow_watch(job: Job, replica: Replica, seconds: float) -> None:
 
 
 def _slow_members(job: Job, replica: Replica, seconds: float) -> None:
-    """The watch of the member keys alone is slow: quorums name members that are not yet known."""
+    """Delay only the watch of the member keys, so that quorums name members that are not known yet."""
     if replica.keeper is not None and replica.keeper.alive:
         for stream in replica.keeper.streams():
             if stream.sections == ("members",):
@@ -158,7 +158,7 @@ def _slow_all(job: Job, replica: Replica, seconds: float) -> None:
 
 
 def _busy_keeper(job: Job, replica: Replica, seconds: float) -> None:
-    """The keeper gets little of its processor: what it says reaches the ranks late."""
+    """Starve the keeper of CPU time, so that its messages reach the ranks late."""
     if replica.keeper is not None and replica.keeper.alive:
         pipe = replica.keeper.to_ranks
         pipe.slowest = 0.5
@@ -166,7 +166,7 @@ def _busy_keeper(job: Job, replica: Replica, seconds: float) -> None:
 
 
 def _lose_tickets(job: Job, replica: Replica, seconds: float) -> None:
-    """No ticket of one member reaches etcd, while its lease is kept alive and all else gets through."""
+    """Drop all ticket writes of one member, while its keep-alives and other requests still reach etcd."""
     replica.mute_until = job.world.now + seconds
 
 
@@ -193,13 +193,13 @@ def _ask(what: str) -> Callable[[Job, Replica, float], None]:
 
 
 def _kill_source(job: Job, replica: Replica, seconds: float) -> None:
-    """See to it that somebody must heal, and crash a source or the healing member in the middle of that."""
+    """Force a replica to heal, and crash a source or the healing replica during the transfer."""
     job.kill_sources += 1
     replica.crash()
 
 
 def _drift(job: Job, replica: Replica, seconds: float) -> None:
-    """A bit flips in the memory of one rank."""
+    """Flip a bit in the memory of one rank."""
     if replica.trainer is not None and replica.trainer.runs():
         job.world.rng.choice(replica.trainer.ranks).drift()
 
@@ -210,7 +210,7 @@ def _crash_all(job: Job, replica: Replica, seconds: float) -> None:
 
 
 def _resume(job: Job, replica: Replica, seconds: float, *, empty: bool) -> None:
-    """One member stands still; the others go on a little, are all killed, and begin with a checkpoint."""
+    """Suspend one member. Kill all other members a little later, and resume them from a checkpoint."""
     job.resumes = True
     freeze = job.world.rng.choice((replica.freeze_machine, replica.freeze_trainer))
     freeze(seconds)
@@ -296,4 +296,4 @@ LIVES: dict[str, Callable[[Job, Replica, float], None]] = {
     "resume": lambda job, replica, seconds: _resume(job, replica, seconds, empty=False),
     "resume in an emptied etcd": lambda job, replica, seconds: _resume(job, replica, seconds, empty=True),
 }
-"""These end the whole job; schedules of their own are made of them."""
+"""The faults that stop and resume the whole job. They are used only in dedicated schedules."""

@@ -1,7 +1,7 @@
 """A simulated keeper, which feeds events to the real state machine and carries out its effects.
 
-It is what the real keeper must be: one inbox, guarded writes, and a contact with etcd that counts only
-while the lease holds the keys.
+It models the requirements on the real keeper: there is one inbox, writes are guarded by revisions, and
+contact with etcd counts only while the member's keys are attached to its lease.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from simulation.trainer import Trainer
 
 BUSY = 0.2
-"""How often the loop is busy when a change comes: those that follow are then absorbed together with it."""
+"""The probability that the loop is busy when a change arrives, so that later changes are batched with it."""
 
 TODAY = 1.8e9
-"""When the simulation begins, in seconds since 1970."""
+"""The wall-clock time at which the simulation begins, in seconds since 1970."""
 
 RUN = Run(id="simulated")
 
@@ -38,11 +38,11 @@ CHECK_S = 0.1
 HANG_GRACE_S = 2 * COLLECTIVE_S
 
 SILENCE_S = 1.0
-"""Without word from etcd for this long, what was seen is old news."""
+"""The number of seconds without contact with etcd after which the keeper's view is stale."""
 
 
 class Keeper:
-    """One keeper process; a restarted one is another object."""
+    """One keeper process. A restart creates a new object."""
 
     def __init__(self, replica: Replica, trainer: Trainer) -> None:
         """Start the process; it connects to etcd and waits for the ranks."""
@@ -62,9 +62,9 @@ class Keeper:
         self._silent = self._stood_still = False
         self._listed = False
         self._refresh = 0
-        """Number of the last refresh of the watches."""
+        """The sequence number of the last refresh of the watches."""
         self._word_counts = False
-        """Whether the ranks know what etcd holds now, so that its word means something to them (I3)."""
+        """Whether the ranks have seen etcd's current content, so that contact with etcd counts (I3)."""
         self._streams = [Stream(self.etcd, self, part, self.hear) for part in FOR_ALL]
         self._more: list[Stream] = []
         self.detector = HangDetector(PATIENCE_S, HANG_GRACE_S)
@@ -91,7 +91,7 @@ class Keeper:
     # -- etcd's side ------------------------------------------------------------------------------
 
     def linked(self) -> bool:
-        """Whether etcd and this process can talk."""
+        """Return whether this process can reach etcd."""
         replica = self.replica
         return self.alive and not replica.machine_frozen and not replica.cut and self.etcd.up
 
@@ -102,11 +102,11 @@ class Keeper:
         return self._contact
 
     def _holds_keys(self) -> bool:
-        """Whether the keys are there, and the ranks know what etcd holds now."""
+        """Return whether the member key exists and the ranks have seen etcd's current content."""
         return self._word_counts and self.lease is not None and f"members/{self.name}" in self.lease.keys
 
     def link_changed(self) -> None:
-        """Note when etcd fell silent; when it speaks again, say so."""
+        """Record when the connection to etcd is lost, and refresh the watches after a long outage."""
         if not self.linked():
             if self._lost_at is None:
                 self._lost_at = self.world.now
@@ -123,7 +123,7 @@ class Keeper:
                     stream.refresh(functools.partial(self._refreshed, self._refresh, stream, waiting))
 
     def _refreshed(self, number: int, stream: Stream, waiting: set[Stream]) -> None:
-        """One watch has shown all that had changed meanwhile; after the last one, news is news again."""
+        """Record that one watch has caught up. After the last watch, the view is no longer stale."""
         waiting.discard(stream)
         if not waiting and self._silent and number == self._refresh and self._lost_at is None:
             self._silent = False
@@ -132,7 +132,7 @@ class Keeper:
             self._count_word()
 
     def _count_word(self) -> None:
-        """From here on the ranks may take etcd's word for a sign that they have not been replaced."""
+        """Allow the ranks to treat contact with etcd as evidence that they have not been replaced."""
         self.to_ranks.send(self._counts, self._refresh)
 
     def _counts(self, number: int) -> None:
@@ -145,17 +145,17 @@ class Keeper:
             self._inbox.appendleft(ev.Silence(True, self._stood_still))
 
     def lease_lost(self) -> None:
-        """A keep-alive was answered with `no such lease`."""
+        """Handle the response `no such lease` to a keep-alive."""
         if self.lease is not None and not self.lease.alive:
             self.lease = None
             self.hear(ev.Held(None, member=False))
 
     def streams(self) -> list[Stream]:
-        """The open watches."""
+        """Return the open watches."""
         return self._streams + self._more
 
     def stop(self) -> None:
-        """End the process, in order or not."""
+        """Stop the process, after a graceful exit or a crash."""
         self.contact()
         self.alive = False
         for stream in self.streams():
@@ -165,7 +165,7 @@ class Keeper:
     # -- the loop ---------------------------------------------------------------------------------
 
     def hear(self, event: ev.Event) -> None:
-        """Put an event into the inbox and work on it if the process runs, sometimes a moment later."""
+        """Add an event to the inbox, and process it now or shortly, unless the process is suspended."""
         self._inbox.append(event)
         if isinstance(event, ev.Changed) and self.world.chance(BUSY):
             self.world.after(self.world.between(0.0, 0.01), self.work)
@@ -173,7 +173,7 @@ class Keeper:
             self.work()
 
     def hear_hello(self, place: int, running: Quorum | None) -> None:
-        """A rank connects."""
+        """Handle the connection of a rank."""
         if self.alive:
             hello = Hello(rank=place, pid=1, host=f"host-{self.name}", transport="", running=running, run=RUN)
             self.group.joined(hello)
@@ -182,7 +182,7 @@ class Keeper:
                 self._hand_on()
 
     def hear_rank(self, place: int, message: ev.Event) -> None:
-        """Receive a message from a rank, unless this process is dead; hand on what the group says."""
+        """Receive a message from a rank, and pass the group's resulting events to the state machine."""
         if not self.alive:
             return
         if isinstance(message, ev.Goodbye):
@@ -199,7 +199,7 @@ class Keeper:
             self.hear(event)
 
     def work(self) -> None:
-        """Feed the inbox to the machine."""
+        """Feed the events in the inbox to the state machine."""
         while self.alive and self._inbox and not self.replica.machine_frozen:
             self._notice_silence()
             changes = list(itertools.takewhile(lambda event: isinstance(event, ev.Changed), self._inbox))
@@ -211,7 +211,7 @@ class Keeper:
                 self._have_done(self.machine.handle(self._inbox.popleft(), now=self.world.now))
 
     def thaw(self) -> None:
-        """The machine goes on: an overdue timer fires first, on stale knowledge."""
+        """Resume after a suspension of the host. An overdue timer fires first, while the view is stale."""
         if not self.alive:
             return
         self._inbox.appendleft(ev.Tick())
@@ -267,7 +267,7 @@ class Keeper:
                 self.group.offered()
             self.to_ranks.send(self.trainer.hear, effect, self)
 
-    # -- requests: what runs inside etcd, and what is done with the answer ------------------------
+    # -- requests: the operations in etcd, and the handlers of their responses --------------------
 
     def _request(self, operation, done) -> None:  # type: ignore[no-untyped-def]
         guard, lease = self._guard, self.lease
@@ -276,13 +276,13 @@ class Keeper:
         self.etcd.request(self, lambda: operation((guard, lease)), done)
 
     def _own_revision(self) -> int:
-        """The newest revision of the two keys: the guard against a late copy of an older write."""
+        """Return the newest revision of this member's two keys, which guards against delayed duplicates."""
         etcd = self.etcd
         return max(etcd.revision_of(f"members/{self.name}"), etcd.revision_of(f"tickets/{self.name}"))
 
     def _hold(self, effect: ev.Hold, mark: tuple[int, Lease | None]) -> object:
         etcd, record = self.etcd, effect.record
-        assert record is not None, "else it is `_withdraw`"
+        assert record is not None, "`_withdraw` handles effects without a record"
         guard, lease = mark
         holder = etcd.get(f"members/{self.name}")
         if holder is not None and holder.incarnation != record.incarnation:
@@ -293,7 +293,8 @@ class Keeper:
             if not self.linked():
                 return None
             lease = etcd.grant(self)
-            self.lease = self.lease or lease  # its grant was answered before the keys were written under it
+            # The response to the grant arrived before the keys were written under the lease.
+            self.lease = self.lease or lease
         if not lease.alive:
             return None
         if holder != record or etcd.kv[f"members/{self.name}"].lease is not lease:

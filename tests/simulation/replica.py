@@ -1,4 +1,4 @@
-"""A replica group's machine and launcher, and the job that they all belong to."""
+"""The simulated host and launcher of a replica group, and the job that contains all groups."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FREEZE_GRACE_S = 0.4
 
 
 class Job:
-    """All that is shared: etcd, the network between members, the process groups, the checks."""
+    """The shared parts of a job: etcd, the network between members, the process groups and the checks."""
 
     def __init__(
         self,
@@ -29,11 +29,11 @@ class Job:
         member_class: type[Member] = Member,
         num_ranks: int = 1,
     ) -> None:
-        """Begin without members."""
+        """Create a job without members."""
         self.world, self.policy, self.member_class = world, policy, member_class
         self.etcd = FakeEtcd(world, ttl)
         self.num_ranks = num_ranks
-        """Processes in each replica group."""
+        """The number of processes in each replica group."""
         self.replicas: dict[str, Replica] = {}
         self.islands: dict[str, int] = {}
         self.luck = Luck()
@@ -47,11 +47,11 @@ class Job:
         self.num_steps = 0
         """The length of the script's loop; 0: it has no end."""
         self.overshoot = 0
-        """How many steps more a replica tries that has joined in the middle of training."""
+        """The number of extra steps that a replica attempts if it joined in the middle of training."""
         self.saved: tuple[Version, int] | None = None
         """The newest checkpoint, which all replica groups can read."""
         self.resumes = False
-        """Whether who starts again begins with that."""
+        """Whether a restarted replica loads the shared checkpoint."""
         self.checks = Checks(self)
         self.etcd.on_put = self.checks.put
         self._groups: dict[tuple[object, ...], Group] = {}
@@ -63,15 +63,15 @@ class Job:
         return replica
 
     def group(self, quorum: Quorum, place: int) -> Group:
-        """Return what connects the ranks of one place in a quorum; two quorums of one number have two."""
+        """Return a quorum's process group for one rank. Different quorums with equal ids do not share it."""
         return self._groups.setdefault((quorum.id, quorum.seats, place), Group(self.world, quorum, self.luck))
 
     def can_talk(self, a: Process, b: Process) -> bool:
-        """Whether two members can reach each other."""
+        """Return whether two processes can reach each other."""
         return self.islands_meet(a.name, b.name)
 
     def islands_meet(self, a: str, b: str) -> bool:
-        """Whether the machines of two members can reach each other."""
+        """Return whether the hosts of two members can reach each other."""
         return self.islands.get(a, 0) == self.islands.get(b, 0)
 
     def trainers(self) -> list[Trainer]:
@@ -79,7 +79,7 @@ class Job:
         return [r.trainer for r in self.replicas.values() if r.trainer is not None and r.trainer.alive]
 
     def on_heal(self, healing: Process) -> None:
-        """A heal has begun; a fault may be waiting for this moment."""
+        """Crash a participant of a heal that has just begun, if such a fault is pending."""
         plan = healing.rank.plan
         if self.kill_sources > 0 and plan is not None:
             self.kill_sources -= 1
@@ -88,10 +88,10 @@ class Job:
 
 
 class Replica:
-    """One replica id: its machine, and the launcher that starts its processes again."""
+    """The host of one replica group, and the launcher that restarts its processes."""
 
     def __init__(self, job: Job, name: str) -> None:
-        """Begin switched off."""
+        """Create a replica whose processes are not running yet."""
         self.job, self.name = job, name
         self.world, self.etcd = job.world, job.etcd
         self.trainer: Trainer | None = None
@@ -99,7 +99,7 @@ class Replica:
         self.machine_frozen = False
         self.cut = False
         self.mute_until = 0.0
-        """Until when no ticket of this replica reaches etcd."""
+        """The time until which no ticket of this replica reaches etcd."""
         self.wanted = True
         self.checkpoint: tuple[Version, int] = (FRESH, START_STATE)
         self._incarnations = itertools.count(1)
@@ -125,7 +125,7 @@ class Replica:
             self.keeper = Keeper(self, trainer)
             trainer.connect(self.keeper)
 
-    # -- ends -------------------------------------------------------------------------------------
+    # -- exits ------------------------------------------------------------------------------------
 
     def crash(self) -> None:
         """Kill the trainer; its keeper sees the connection close."""
@@ -139,7 +139,7 @@ class Replica:
         self._restart_later()
 
     def lose(self) -> None:
-        """Lose the machine: no proof of death, no closing sockets."""
+        """Simulate the loss of the host, which leaves no proof of death and closes no sockets."""
         if self.trainer is None or not self.trainer.alive:
             return
         self.world.say(self.name, "loses its machine")
@@ -149,7 +149,7 @@ class Replica:
         self._restart_later()
 
     def end(self, trainer: Trainer) -> None:
-        """The processes end by themselves."""
+        """Make the processes exit on their own, and schedule a restart."""
         if trainer.alive:
             trainer.die(sockets_close=True)
             if self.keeper is not None:
@@ -157,7 +157,7 @@ class Replica:
             self._restart_later()
 
     def left(self, trainer: Trainer) -> None:
-        """The keeper has written the goodbye."""
+        """Stop the trainer after the keeper has recorded its graceful exit."""
         if trainer.alive and trainer.leaves:
             self.world.say(self.name, "has left")
             trainer.die(sockets_close=True)
@@ -169,7 +169,8 @@ class Replica:
 
     def _restart(self, from_checkpoint: bool) -> None:
         if self.keeper is not None and self.keeper.alive:
-            self.world.after(0.5, self._restart, from_checkpoint)  # the launcher waits for it
+            # The launcher waits for the keeper to exit.
+            self.world.after(0.5, self._restart, from_checkpoint)
         else:
             self.start(from_checkpoint=from_checkpoint)
 
@@ -191,7 +192,7 @@ class Replica:
             return
         self._start_keeper()
 
-    # -- standing still ---------------------------------------------------------------------------
+    # -- suspension -------------------------------------------------------------------------------
 
     def freeze_trainer(self, seconds: float) -> None:
         """SIGSTOP the trainer; its keeper notices after a while."""
@@ -229,7 +230,7 @@ class Replica:
         self.world.after(seconds, self.thaw_machine)
 
     def thaw_machine(self) -> None:
-        """The machine goes on, unaware that time has passed."""
+        """Resume the host, whose processes do not know that time has passed."""
         if not self.machine_frozen:
             return
         self.world.say(self.name, "machine goes on")

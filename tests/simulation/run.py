@@ -1,4 +1,4 @@
-"""Run one schedule: a job, its faults, then peace, and the question whether all is well again.
+"""Run one schedule: start a job, inject its faults, and check that the job recovers after they stop.
 
 outcome = run(draw_schedule(seed=7))
 """
@@ -22,7 +22,7 @@ from ftkit.core.model import Policy
 
 TTL_S = 1.0
 PEACE_S = 60.0
-"""I6: so long after the last fault everybody must be at work again."""
+"""The number of seconds after the last fault within which all members must train again (I6)."""
 STEPS_IN_PEACE = 3
 QUORUMS_PER_CAUSE = 6
 MOST_BETWEEN_COMMITS_S = 1.0
@@ -39,7 +39,7 @@ POLICY = Policy(
 
 @dataclass(frozen=True)
 class Schedule:
-    """All that a run depends on."""
+    """All inputs of one simulated run."""
 
     seed: object
     num_replicas: int = 3
@@ -51,20 +51,20 @@ class Schedule:
     """The replicas start at random times within this many seconds; 0: almost together."""
     num_steps: int = 0
     overshoot: int = 0
-    """See `Job` for these two."""
+    """`Job` describes `num_steps` and `overshoot`."""
     window: float = 12.0
     faults: tuple[Fault, ...] = ()
     num_questions: int = 0
-    """What members ask each other after each fifth step, as in an evaluation."""
+    """The number of collectives that members run after every fifth step, as in an evaluation."""
     num_places: int = 1
-    """The steps in the script's loop, each of other parameters, as for a GAN."""
+    """The number of steps in the script's loop. Each step trains different parameters, as in a GAN."""
     expect: str = ""
-    """`outage`, `wipe`, `planned` or `hang`: that alone happens, and more is expected than in general."""
+    """The scenario whose stricter checks apply: `outage`, `wipe`, `planned` or `hang`."""
 
 
 @dataclass
 class Outcome:
-    """What came of a run."""
+    """The result of a run."""
 
     schedule: Schedule
     violation: str = ""
@@ -161,7 +161,7 @@ def _play(job: Job, schedule: Schedule) -> None:
 
 
 def _no_step_lost(job: Job) -> None:
-    """I7: an outage shorter than `outage_grace` costs nothing; nor does the loss of all leases at once."""
+    """Check I7: an outage shorter than `outage_grace`, or the loss of all leases, costs no step."""
     checks = job.checks
     assert checks.first_fault is not None, "there was a fault"
     if checks.failures:
@@ -174,7 +174,7 @@ def _no_step_lost(job: Job) -> None:
 
 
 def _nothing_forgotten(job: Job) -> None:
-    """I8: who was at work when etcd lost its data goes on from there, newcomers or not."""
+    """Check I8: members keep their progress when etcd loses its data, even if new replicas join."""
     checks = job.checks
     assert checks.first_fault is not None, "there was a fault"
     num_quorums, steps = checks.first_fault
@@ -186,7 +186,7 @@ def _nothing_forgotten(job: Job) -> None:
 
 
 def _all_is_well(job: Job, since: float) -> bool:
-    """I6: all live members, as far as there is room, commit together again."""
+    """Return whether all live members, up to `max_replicas`, commit together again (I6)."""
     replicas = [r for r in job.replicas.values() if r.wanted]
     if not replicas:
         return True
@@ -218,7 +218,7 @@ def _complain(job: Job) -> str:
 
 
 def _bound_quorums(job: Job, schedule: Schedule) -> None:
-    """No livelock: each fault may cost some quorums, not an avalanche of them."""
+    """Check that there is no livelock: each fault may cause only a bounded number of new quorums."""
     causes = len(schedule.faults) + schedule.num_replicas + job.luck.hits
     causes += sum(int(f.seconds / COLLECTIVE_S) for f in schedule.faults if f.what == "slow section")
     if job.checks.num_quorums > QUORUMS_PER_CAUSE * causes:
@@ -226,7 +226,7 @@ def _bound_quorums(job: Job, schedule: Schedule) -> None:
 
 
 def draw_any(seed: int) -> Schedule:
-    """Draw a schedule of any kind: in every eighth etcd may lose its data, many are special."""
+    """Draw a schedule of any kind. About one in eight may wipe etcd, and many target a special scenario."""
     if seed % 32 == 4:
         return draw_hang(seed)
     if seed % 32 == 20:
@@ -310,7 +310,7 @@ def draw_hang_among_faults(seed: int) -> Schedule:
 
 
 def draw_questions(seed: int) -> Schedule:
-    """Draw a schedule in which members also ask each other something between two steps."""
+    """Draw a schedule in which members also run collectives between two steps."""
     return replace(draw_schedule(seed), num_questions=2)
 
 
@@ -320,7 +320,7 @@ def draw_places(seed: int) -> Schedule:
 
 
 def draw_outage(seed: int) -> Schedule:
-    """Draw a schedule in which only etcd is away, for a while that must cost nothing."""
+    """Draw a schedule whose only faults are etcd outages that are too short to cost a step."""
     rng = random.Random(f"outage {seed}")
     most = POLICY.outage_grace - TTL_S - 0.1
     faults = [
@@ -332,7 +332,7 @@ def draw_outage(seed: int) -> Schedule:
 
 
 def draw_wipe(seed: int) -> Schedule:
-    """Draw a schedule in which etcd loses its data, and newcomers may be faster than the members."""
+    """Draw a schedule in which etcd loses its data, and joining replicas may reach it before the members."""
     rng = random.Random(f"wipe {seed}")
     away = rng.uniform(0.0, 1.5)
     faults = [Fault(4.0, "wipe", 0, away)]
@@ -345,7 +345,7 @@ def draw_wipe(seed: int) -> Schedule:
 
 
 def draw_join(seed: int) -> Schedule:
-    """Draw a schedule in which something strikes while a quorum ends, as there are newcomers."""
+    """Draw a schedule in which faults occur while the quorum changes to admit joining replicas."""
     rng = random.Random(f"join {seed}")
     num = rng.choice((1, 2, 2, 3, 3, 4))
     faults = []
@@ -368,7 +368,7 @@ def draw_join(seed: int) -> Schedule:
 
 
 def draw_lives(seed: int) -> Schedule:
-    """Draw a schedule in which the job ends and is resumed, while a straggler of the life before thaws."""
+    """Draw a schedule in which the job is resumed while a suspended member of the previous run wakes up."""
     rng = random.Random(f"lives {seed}")
     num, lives = rng.choice((2, 3, 3, 4)), rng.randint(1, 3)
     faults = [
@@ -388,7 +388,7 @@ def draw_lives(seed: int) -> Schedule:
 
 
 def draw_planned(seed: int) -> Schedule:
-    """Draw a schedule in which members come and go in order, which must cost the others nothing."""
+    """Draw a schedule in which members join and leave gracefully, which must cost their peers no step."""
     rng = random.Random(f"planned {seed}")
     num = rng.choice((2, 3, 3, 4))
     faults = [
@@ -406,9 +406,9 @@ def draw_planned(seed: int) -> Schedule:
 
 
 def draw_takeover(seed: int) -> Schedule:
-    """Draw a schedule in which all members of a quorum are away, perhaps for long enough to be replaced.
+    """Draw a schedule in which all members of a quorum are absent, perhaps long enough to be replaced.
 
-    A newcomer waits for its chance; it may itself lose sight of etcd while they come back.
+    A joining replica waits to take over. It may itself lose contact with etcd while the members return.
     """
     rng = random.Random(f"takeover {seed}")
     at = rng.uniform(2.0, 3.0)

@@ -1,6 +1,7 @@
-"""Each invariant's check catches a bug that is planted for it.
+"""Test that the check of each invariant catches a bug that is planted for it.
 
-A simulation that finds nothing proves something only if it would have found something.
+A simulation without violations is evidence only if it can detect violations. The docstring of each function
+that plants a bug describes the faulty behaviour.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def forget_the_quorum_of_the_last_commit(patch: pytest.MonkeyPatch) -> None:
-    """A version is named by the quorum that the member came from, not by the one it commits in."""
+    """A version carries the id of the member's previous quorum instead of the quorum that commits it."""
     original = Rank.applied
 
     def applied(self: Rank) -> None:
@@ -56,7 +57,7 @@ def forget_the_quorum_of_the_last_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def propose_without_compare(patch: pytest.MonkeyPatch) -> None:
-    """The quorum is put whatever stands there."""
+    """A proposer writes its quorum without comparing the revision of the key."""
 
     def put_quorum(self: keeper.Keeper, effect: ev.PutQuorum) -> object:
         self.etcd.put("epoch", effect.quorum)
@@ -91,12 +92,12 @@ def sections_are_ignored(patch: pytest.MonkeyPatch) -> None:
 
 
 def skip_rule_4(patch: pytest.MonkeyPatch) -> None:
-    """Whoever is there forms a quorum, whatever became of the members of the last one."""
+    """The live replicas form a quorum regardless of what happened to the members of the previous quorum."""
     patch.setattr(quorum, "_wait_to_replace", lambda *_: None)
 
 
 def take_over_without_waiting_for_the_state(patch: pytest.MonkeyPatch) -> None:
-    """One member of the quorum is enough to go on, even one that has just begun to heal."""
+    """Any one member of the previous quorum is enough to continue, even if it has just begun to heal."""
     wait = quorum._wait_to_replace
 
     def impatient(view: Any, unproven: Any, policy: Policy, now: float, begun: float | None) -> Any:
@@ -106,17 +107,17 @@ def take_over_without_waiting_for_the_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_ticket_counts_only_once_it_is_written(patch: pytest.MonkeyPatch) -> None:
-    """Who alone holds the newest state proposes a quorum without itself, since etcd lacks its ticket."""
+    """The only holder of the newest state proposes a quorum without itself, because etcd lacks its ticket."""
     patch.setattr(seen.Seen, "note_own", lambda self, ticket, now: None)
 
 
 def no_fence(patch: pytest.MonkeyPatch) -> None:
-    """A member that etcd has forgotten goes on."""
+    """A member keeps committing although it has lost contact with etcd."""
     patch.setattr(trainer.Trainer, "fenced", lambda self: False)
 
 
 def trust_a_lease_before_the_watches(patch: pytest.MonkeyPatch) -> None:
-    """Whose lease is renewed goes on, although it has yet to see which quorum is the current one."""
+    """A member whose lease is renewed continues before its watches have shown the current quorum."""
 
     def holds_keys(self: keeper.Keeper) -> bool:
         return self.lease is not None and f"members/{self.name}" in self.lease.keys
@@ -125,7 +126,7 @@ def trust_a_lease_before_the_watches(patch: pytest.MonkeyPatch) -> None:
 
 
 def trust_old_news(patch: pytest.MonkeyPatch) -> None:
-    """Time goes on counting while etcd is silent, and nobody looks whether the missing are back."""
+    """Timers keep running during an etcd outage, and a proposal does not check for returned members."""
 
     handle, put = Member.handle, keeper.Keeper._put_quorum
     patch.setattr(
@@ -141,12 +142,12 @@ def trust_old_news(patch: pytest.MonkeyPatch) -> None:
 
 
 def believe_an_older_record(patch: pytest.MonkeyPatch) -> None:
-    """A member key that shows another incarnation is proof, even if it is older than the quorum."""
+    """A member key with another incarnation counts as proof of death, even if it predates the quorum."""
     patch.setattr(seen.Seen, "_is_behind", lambda self, name: False)
 
 
 def compare_versions_by_step(patch: pytest.MonkeyPatch) -> None:
-    """Two members at one step are taken to hold the same state."""
+    """Two members at the same step are assumed to hold the same state."""
     original = rank.plan
 
     def by_step(
@@ -162,7 +163,7 @@ def compare_versions_by_step(patch: pytest.MonkeyPatch) -> None:
 
 
 def enter_the_next_quorum_when_one_is_ready(patch: pytest.MonkeyPatch) -> None:
-    """Who has met the members of the next quorum enters it, whether or not the others have."""
+    """A member enters the next quorum after its own rendezvous, even if its peers are not ready."""
     original = Rank.conclude
 
     def conclude(self: Rank, outcome: Sequence[int]) -> bool:
@@ -173,7 +174,7 @@ def enter_the_next_quorum_when_one_is_ready(patch: pytest.MonkeyPatch) -> None:
 
 
 def ranks_of_a_group_commit_one_by_one(patch: pytest.MonkeyPatch) -> None:
-    """Each rank believes its own vote, whatever that of the others of its group has brought."""
+    """Each rank acts on the result of its own vote, and ignores the results of its group's other ranks."""
     original = Rank.count
 
     def count(self: Rank, reduced: Sequence[int] | None) -> list[int]:
@@ -186,7 +187,7 @@ def ranks_of_a_group_commit_one_by_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_question_is_asked_again_though_others_are_elsewhere(patch: pytest.MonkeyPatch) -> None:
-    """They have had the answer, and would not hear it in their next step."""
+    """A member repeats a collective although its peers have the result and have begun their next step."""
     original = Rank.met
 
     def met(self: Rank, greetings: Sequence[int]) -> heal_plan.Plan:
@@ -198,12 +199,12 @@ def a_question_is_asked_again_though_others_are_elsewhere(patch: pytest.MonkeyPa
 
 
 def members_step_different_optimizers(patch: pytest.MonkeyPatch) -> None:
-    """Who has lost a step goes on with the next one, though others are about to begin the same."""
+    """A member that lost a step moves on to the next optimizer, although its peers repeat that step."""
     patch.setattr(Loop, "met", lambda self, greetings: None)
 
 
 def a_rank_goes_on_without_another_one_of_its_group(patch: pytest.MonkeyPatch) -> None:
-    """That is still in a step that both have lost."""
+    """A rank continues while another rank of its group is still in a step that both have lost."""
     original = Loop.apply_group_status
 
     def apply(self: Loop, words: Sequence[int]) -> None:
@@ -216,7 +217,7 @@ def a_rank_goes_on_without_another_one_of_its_group(patch: pytest.MonkeyPatch) -
 
 
 def one_rank_of_a_group_saves_its_step(patch: pytest.MonkeyPatch) -> None:
-    """It waits for a quorum while another, whose step is lost, waits for it at the vote."""
+    """One rank waits for a quorum to salvage its step, while another rank waits for it at the vote."""
     original = Rank.apply_group_status
 
     def apply(self: Rank, words: Sequence[int], now: float) -> None:
@@ -234,7 +235,7 @@ def one_rank_of_a_group_saves_its_step(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_step_is_saved_although_somebody_has_to_heal(patch: pytest.MonkeyPatch) -> None:
-    """Some go on with the gradients of their step, others wait for a state."""
+    """Some members continue with the gradients of their step, while others wait to be healed."""
     original = Rank.met
 
     def met(self: Rank, greetings: Sequence[int]) -> heal_plan.Plan:
@@ -252,23 +253,23 @@ def half_healed_member_votes(patch: pytest.MonkeyPatch) -> None:
 
 
 def broken_state_is_a_source(patch: pytest.MonkeyPatch) -> None:
-    """A quorum is formed although nobody has a whole state, and its members go on with what they have."""
+    """A quorum forms although no member has a complete state, and its members train on partial states."""
     patch.setattr(quorum, "FRESH", BROKEN)
     patch.setattr(rank, "FRESH", BROKEN)
 
 
 def the_vote_compares_no_states(patch: pytest.MonkeyPatch) -> None:
-    """A member that has drifted trains on with the others."""
+    """A member that has diverged keeps training with its peers."""
     patch.setattr(rank, "ballot", lambda digest, **more: vote.ballot(**more))
 
 
 def a_drifted_member_serves_until_a_vote_finds_it(patch: pytest.MonkeyPatch) -> None:
-    """Who heals between two comparisons receives parts of different states."""
+    """A member that heals between two comparisons receives parts of different states."""
     patch.setattr(drift.Drift, "must_compare", lambda self, made: self.found)
 
 
 def the_first_member_is_right(patch: pytest.MonkeyPatch) -> None:
-    """Whatever most others hold."""
+    """The state of the first member wins, even if the majority holds another state."""
     patch.setattr(drift, "choose", lambda held: next(state.digest for state in held if state.digest))
 
 
@@ -278,7 +279,7 @@ def each_rank_of_a_group_compares_for_itself(patch: pytest.MonkeyPatch) -> None:
 
 
 def effects_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
-    """What is asked for once is taken to have happened."""
+    """An effect that was requested once is assumed to have succeeded."""
 
     def due(self: seen.Repeater, slot: str, effect: object, now: float, *, once: bool = False) -> bool:
         if self._last.get(slot, (None, 0.0, 0.0))[0] == effect:
@@ -290,7 +291,7 @@ def effects_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
 
 
 def tickets_are_not_renewed(patch: pytest.MonkeyPatch) -> None:
-    """A member that a quorum leaves out waits for the next one without asking for it."""
+    """A member that a quorum excludes waits for the next quorum without requesting it."""
     original = Member._renew_ticket
     patch.setattr(Member, "_renew_ticket", lambda self: original(self) if self.ticket is None else None)
 
@@ -316,7 +317,7 @@ def quorums_are_formed_for_nobody(patch: pytest.MonkeyPatch) -> None:
 
 
 def wish_that_crosses_an_offer_counts(patch: pytest.MonkeyPatch) -> None:
-    """Ranks that asked again run in the quorum that was on its way, their machine in the next."""
+    """Ranks that repeated their request enter the quorum already offered; their keeper enters the next."""
     original = Member._on_want
     patch.setattr(
         Member,
@@ -326,7 +327,7 @@ def wish_that_crosses_an_offer_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 def suspects_are_taken_for_dead(patch: pytest.MonkeyPatch) -> None:
-    """A member key that vanishes ends the quorum, proof or no proof."""
+    """A member key that vanishes ends the quorum, even without proof of death."""
     original = machine.end_of
 
     def hasty(seen_: seen.Seen, replica_id: str, running: Quorum, *rest: Any, **more: Any) -> str | None:
@@ -339,17 +340,17 @@ def suspects_are_taken_for_dead(patch: pytest.MonkeyPatch) -> None:
 
 
 def wiped_quorum_is_not_put_back(patch: pytest.MonkeyPatch) -> None:
-    """Who runs in a quorum that etcd has forgotten does not remind it."""
+    """Members do not write their running quorum back to an etcd that has lost it."""
     patch.setattr(Member, "_restore_quorum", lambda self: False)
 
 
 def number_quorums_after_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """In an emptied etcd the quorums after that of the checkpoint are formed once more."""
+    """After etcd is wiped, the quorum ids that follow the checkpoint's quorum id are reused."""
     patch.setattr(keeper, "number_by_time", lambda _: 0)
 
 
 def unrelated_quorum_is_taken_for_ours(patch: pytest.MonkeyPatch) -> None:
-    """In a wiped etcd, a quorum of newcomers that happens to have our number is believed to be ours."""
+    """After etcd is wiped, a member mistakes an unrelated quorum with the same id for its own."""
     original = Member._restore_quorum
 
     def restore(self: Member) -> bool:
@@ -396,7 +397,7 @@ def several(draw: Callable[..., Schedule], **more: Any) -> Callable[[], Iterable
 
 
 def scripted(*faults: Fault, **more: Any) -> Callable[[], Iterable[Schedule]]:
-    """Repeat one story with other luck."""
+    """Repeat one list of faults with different seeds."""
     return lambda: (Schedule(seed=seed, faults=faults, window=22.0, **more) for seed in range(MOST_SEEDS))
 
 
@@ -407,7 +408,7 @@ RETURN = scripted(
     Fault(14.0, "slow watches", 0, 6.0),
     num_replicas=1,
 )
-"""A member is gone, a newcomer waits to replace it and is suspended; meanwhile the member comes back."""
+"""A member is absent, and the replica that waits to replace it is suspended while the member returns."""
 
 NEW_KEEPER = scripted(
     Fault(2.95, "cut", 0, 1.6),
@@ -416,7 +417,7 @@ NEW_KEEPER = scripted(
     Fault(4.5, "join"),
     num_replicas=1,
 )
-"""A member is replaced while its machine is suspended; when that goes on, its keeper is a new one."""
+"""A member is replaced while its host is suspended, and it has a new keeper when the host resumes."""
 
 REPLACED = scripted(
     Fault(1.0, "join"),
@@ -426,7 +427,7 @@ REPLACED = scripted(
     num_replicas=1,
     max_replicas=1,
 )
-"""A member is started again and forms a quorum, while a spare has yet to hear that it was gone."""
+"""A member restarts and forms a quorum before a spare has learned of its death."""
 
 CROSSING = scripted(
     Fault(3.0, "isolate", 1, 6.0),
@@ -434,7 +435,7 @@ CROSSING = scripted(
     Fault(3.1, "busy keeper", 0, 8.0),
     num_replicas=2,
 )
-"""A member is lost; the other's ranks ask once more while the next quorum is on its way to them."""
+"""One member is lost, and the other member's ranks repeat their request while an offer is in flight."""
 
 MUTE = scripted(
     Fault(3.5, "bad updates", 0, 5.0),
@@ -442,7 +443,7 @@ MUTE = scripted(
     Fault(3.6, "join"),
     num_replicas=2,
 )
-"""One member's state is broken, and the other, whose state is whole, cannot get its ticket written."""
+"""One member's state is broken, and the member with a complete state cannot write its ticket."""
 
 ONE_WHOLE = scripted(
     Fault(3.0, "bad updates", 0, 1.1),
@@ -450,7 +451,7 @@ ONE_WHOLE = scripted(
     Fault(4.0, "suspend machine", 0, 2.2),
     num_replicas=2,
 )
-"""One member's state is broken, and the other, whose state is whole, stands still for a moment."""
+"""One member's state is broken, and the member with a complete state is briefly suspended."""
 
 CLASH = scripted(
     Fault(3.8, "slow watches", 0, 2.5),
@@ -459,7 +460,7 @@ CLASH = scripted(
     num_replicas=1,
     expect="wipe",
 )
-"""Etcd loses quorum 1, and a newcomer that knows nothing of it forms a quorum 1 of its own."""
+"""Etcd loses quorum 1, and a joining replica that never saw it forms another quorum 1."""
 
 HANGS = several(draw_hang)
 ANY = several(draw_any)
@@ -525,7 +526,7 @@ def test_the_check_of_each_invariant_catches_its_bug(
     schedules: Callable[[], Iterable[Schedule]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The bug may break other invariants on the way; what counts is that this one is seen to break."""
+    """The bug may also violate other invariants, but the expected violation must be detected."""
     plant(monkeypatch)
     seen_ = set()
     for schedule in schedules():

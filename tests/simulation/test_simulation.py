@@ -119,7 +119,7 @@ def test_no_short_schedule_breaks_an_invariant(schedule: Schedule) -> None:
 
 
 def test_equal_seeds_give_equal_traces() -> None:
-    """A failing seed is worth something only if it fails again."""
+    """A failing seed is useful only if the failure is reproducible."""
     for seed in (5, 29, 77):
         first, second = (run(draw_any(seed), keep_story=True) for _ in range(2))
         assert first.story == second.story
@@ -137,8 +137,8 @@ def test_without_faults_there_are_as_few_quorums_as_arrivals_and_no_step_fails(n
         assert outcome.checks.num_failed == 0
 
 
-def test_a_join_costs_a_large_job_with_long_steps_the_transfer_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The quorum forms while its members compute, however many they are."""
+def test_a_join_delays_a_large_job_only_by_the_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next quorum forms while the members compute, regardless of their number."""
     monkeypatch.setattr(trainer, "COMPUTE_S", (4.9, 5.0))
     commits: list[float] = []
 
@@ -147,14 +147,14 @@ def test_a_join_costs_a_large_job_with_long_steps_the_transfer_alone(monkeypatch
 
     outcome = run(Schedule(seed=1, num_replicas=200, window=40.0, expect="planned"), watch=note)
     assert not outcome.violation
-    assert outcome.num_quorums == 2, "some had begun when the others came"
+    assert outcome.num_quorums == 2, "some replicas were training when the others joined"
     commits.sort()
     longest = max(later - earlier for earlier, later in itertools.pairwise(commits))
     assert 5.0 < longest < 5.0 + trainer.HEAL_MOST_S + 0.1
 
 
-def test_a_step_without_a_change_of_membership_asks_nothing_of_etcd() -> None:
-    """The reason why etcd's load does not depend on the step rate."""
+def test_a_step_without_a_membership_change_sends_no_etcd_request() -> None:
+    """This is why the load on etcd does not depend on the step rate."""
     seen: list[tuple[int, int]] = []
 
     def measure(job: Job) -> None:
@@ -169,8 +169,8 @@ def test_a_step_without_a_change_of_membership_asks_nothing_of_etcd() -> None:
     assert commits_later > commits + 300
 
 
-def test_a_member_without_word_from_etcd_stops_before_it_may_be_replaced() -> None:
-    """I3: the fence, seen from outside."""
+def test_a_member_that_cannot_reach_etcd_stops_before_it_may_be_replaced() -> None:
+    """Check I3: an isolated member stops committing before its peers may replace it."""
     faults = (Fault(3.0, "cut", 0, 15.0), Fault(3.5, "join"))
     outcome = run(Schedule(seed=0, num_replicas=1, faults=faults, window=20.0), keep_story=True)
     assert not outcome.violation

@@ -1,8 +1,8 @@
 """Simulated trainers: the ranks of replica groups, which train step by step.
 
-Each does what the real `Rank` says is next, and tells it how that went; only the work itself is made up. The
-model is a hash: each commit mixes in the members and the step, so that two states are equal only if the whole
-history is.
+Each rank performs the action that the real `Rank` state machine requests, and reports the outcome to it. Only
+the work itself is simulated. The model is a hash into which each commit mixes the members and the step, so
+two states are equal only if their whole histories are equal.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ HANG_POINTS = ("loader", "compute", "vote", "update")
 """Where a training thread can hang: between steps, before or after the averages, and in the optimizer."""
 DIGEST_EVERY = 8
 COMPUTE_S = (0.08, 0.2)
-"""How long a member computes its gradients, from and to."""
+"""The minimum and maximum number of seconds that a member takes to compute its gradients."""
 HEAL_MOST_S = 0.6
-"""Steps between two comparisons of the states."""
+"""The maximum duration of a state transfer, in seconds."""
 REPROBE_S = 1.0
-"""How often a member that waits looks whether those whom it did not reach answer now."""
+"""The number of seconds between a waiting member's probes of the peers that it could not reach."""
 HOPELESS_S = 15.0
-"""A trainer with a half-written state that nobody can heal ends after this long."""
+"""The number of seconds after which a trainer with a half-written state exits if no peer can heal it."""
 
 
 class Hang(NamedTuple):
@@ -51,10 +51,10 @@ class Hang(NamedTuple):
 
 
 class Trainer:
-    """The processes of one replica group, which live and die together; a restarted one is another object."""
+    """The processes of one replica group, which start and exit together. A restart creates a new object."""
 
     def __init__(self, replica: Replica, incarnation: str, version: Version, state: int) -> None:
-        """Load the model (fresh, or a checkpoint) and stand at the first boundary."""
+        """Load a fresh model or a checkpoint, and stop at the first step boundary."""
         self.replica, self.world, self.name = replica, replica.world, replica.name
         self.incarnation = incarnation
         self.record = Record(replica_id=self.name, incarnation=incarnation, host=f"host-{self.name}")
@@ -64,7 +64,7 @@ class Trainer:
         self.overshoots = 0
         """How many steps the script tries after the last one, because it joined within an inner loop."""
         self.is_restored = version.step > 0
-        """Whether it holds only what a checkpoint contains, and not the live state."""
+        """Whether the group holds only the content of a checkpoint, and not the live state."""
         self.keeper: Keeper | None = None
         self.ranks = [Process(self, i, version, state) for i in range(replica.job.num_ranks)]
         self._contact = -1e9
@@ -74,23 +74,23 @@ class Trainer:
 
     @property
     def version(self) -> Version:
-        """How far the group is."""
+        """The lowest version among the group's ranks."""
         return min(process.rank.version for process in self.ranks)
 
     @property
     def quorum(self) -> Quorum | None:
-        """The quorum in which the group trains; None when it does not."""
+        """The quorum in which the group trains, or None if it is not training."""
         at_work = (Phase.READY, Phase.COMPUTING, Phase.VOTING, Phase.APPLYING)
         return self.ranks[0].rank.quorum if self.ranks[0].rank.phase in at_work else None
 
     @property
     def leaves(self) -> bool:
-        """Whether it has said goodbye."""
+        """Whether a rank of the group has announced a graceful exit."""
         return any(process.goodbye is not None for process in self.ranks)
 
     @property
     def num_commits(self) -> int:
-        """How many steps it has taken."""
+        """The number of steps that the group has committed."""
         return self.ranks[0].num_commits
 
     def start(self) -> None:
@@ -99,7 +99,7 @@ class Trainer:
             process.boundary()
 
     def runs(self) -> bool:
-        """Whether instructions are executed."""
+        """Return whether the processes are alive and not suspended or blocked."""
         return self.alive and not (self.frozen or self.holds_gil or self.replica.machine_frozen)
 
     def activity(self) -> Activity:
@@ -112,7 +112,7 @@ class Trainer:
         )
 
     def thaw(self) -> None:
-        """What came in while the process stood still is now found, by one thread before the other."""
+        """Process the work and the messages that queued up during a suspension, in either order."""
         found = [list(self.backlog), list(self._unread)]
         self.backlog.clear()
         self._unread.clear()
@@ -128,11 +128,11 @@ class Trainer:
         return self._contact
 
     def fenced(self) -> bool:
-        """I3: say whether this member may no longer commit."""
+        """Return whether this member has lost contact with etcd for too long to commit (I3)."""
         return self.world.now - self.contact() > self.replica.job.policy.outage_grace
 
     def connect(self, keeper: Keeper) -> None:
-        """A keeper is there, the first or one in place of a dead one: tell it all it has to know."""
+        """Connect all ranks to the first keeper, or to the replacement of a dead keeper."""
         self.keeper = keeper
         for process in self.ranks:
             process.connect(keeper)
@@ -146,13 +146,13 @@ class Trainer:
             return
         first, *others = self.ranks
         first.on_message(effect)
-        for process in others:  # each has a connection of its own
+        for process in others:  # Each rank has its own connection.
             process.inbox.send(process.on_message, effect)
 
     def agree(
         self, what: str, process: Process, words: Sequence[int], then: Callable[[list[int]], None]
     ) -> None:
-        """Hand the greatest of each of the ranks' numbers to all of them."""
+        """Compute the elementwise maximum of all ranks' numbers, and pass it to each rank's callback."""
         if len(self.ranks) == 1:
             then(list(words))
             return
@@ -166,17 +166,17 @@ class Trainer:
                 other.soon(self.world.between(0.0001, 0.001), go_on, greatest)
 
     def die(self, *, sockets_close: bool) -> None:
-        """Stop executing for good."""
+        """Terminate all processes of the group."""
         self.alive = False
         for process in self.ranks:
             process.cut(sockets_close=sockets_close)
 
 
 class Process:
-    """One rank: it drives the real `Rank`."""
+    """One simulated rank, which drives the real `Rank` state machine."""
 
     def __init__(self, trainer: Trainer, place: int, version: Version, state: int) -> None:
-        """Stand outside of any quorum."""
+        """Create a rank that is not in any quorum."""
         job = trainer.replica.job
         self.trainer, self.place = trainer, place
         self.replica, self.world, self.name = trainer.replica, trainer.world, trainer.name
@@ -191,39 +191,39 @@ class Process:
         self.rank.version = version
         self.state: int | None = state
         self.drifted = False
-        """Whether its state may differ from the others', which nobody has compared it with yet."""
+        """Whether this rank's state may have diverged since the last comparison."""
         self.group: Group | None = None
         self.next_group: Group | None = None
-        """That of the quorum that follows."""
+        """The process group of the next quorum."""
         self.goodbye: ev.Goodbye | None = None
         self.inbox = Pipe(self.world)
         self.num_commits = self._num_discarded = 0
         self._to_keeper = Pipe(self.world)
         self._said: dict[type, ev.Event] = {}
-        """What a new keeper has to hear again."""
+        """The messages that must be sent again to a new keeper."""
         self._last: Quorum | None = None
         self._doing = ""
-        """The collective that it waits in."""
+        """The name of the collective in which this rank waits."""
         self._asked = False
         self._mail: Quorum | None = None
-        """An offer that came while it was in another quorum, or about to ask."""
+        """An offer that arrived while this rank was in another quorum, or was about to request one."""
         self._offered = 0
         self._met = True
-        """Whether the members of the last quorum have met."""
+        """Whether the rendezvous of the last quorum has completed."""
         self._open = False
-        """Whether the averages of the running step are there on all ranks of the group."""
+        """Whether all ranks of the group have the averaged gradients of the running step."""
         self._talks = False
-        """Whether it waits for the other ranks of its group: it hears of errors when they have answered."""
+        """Whether this rank waits for the other ranks of its group. Errors are handled after they answer."""
         self._salvage_until = 0.0
         self._met_ahead = 0
         self._reported_quorum = 0
         self._suspects: dict[int, tuple[str, ...]] = {}
         self.num_steps = 0
-        """How many steps the script has begun, whether they count or not."""
+        """The number of steps that the script has begun, including steps that were not committed."""
         self._is_in_step = False
-        """Whether one of them is under way; it may be lost."""
+        """Whether the script is inside a step, which may already have failed."""
         self._question = 0
-        """Which one it asks the others between two steps, counting down; 0: none."""
+        """The number of collectives that remain to be run before the next step."""
         self._pending: int | None = None
         self._task = 0
         self.hang = Hang()
@@ -234,7 +234,7 @@ class Process:
 
     @property
     def version(self) -> Version:
-        """How far it is."""
+        """The version of this rank's state."""
         return self.rank.version
 
     # -- the process ------------------------------------------------------------------------------
@@ -276,11 +276,11 @@ class Process:
                 self.trainer.thaw()
 
     def soon(self, delay: float, call: Callable[..., None], *args: Any) -> None:
-        """Go on after a while, whatever happens meanwhile."""
+        """Schedule a call after a delay, even if the current task ends before then."""
         self.world.after(delay, self._go_on, None, call, args)
 
     def later(self, delay: float, call: Callable[..., None], *args: Any) -> None:
-        """Go on after a while, unless the work at hand is over by then."""
+        """Schedule a call after a delay, unless the current task ends before then."""
         self.world.after(delay, self._go_on, self._task, call, args)
 
     def _go_on(self, task: int | None, call: Callable[..., None], args: tuple[Any, ...]) -> None:
@@ -292,7 +292,7 @@ class Process:
             self.trainer.backlog.append(lambda: self._go_on(task, call, args))
 
     def _end_task(self) -> None:
-        """The work at hand is over: nothing that was scheduled for it happens any more."""
+        """End the current task, and cancel all calls that were scheduled for it."""
         self._task += 1
         self._doing = ""
 
@@ -306,7 +306,7 @@ class Process:
     # -- the keeper ---------------------------------------------------------------------------------
 
     def connect(self, keeper: Keeper) -> None:
-        """Tell a keeper who is there, and what the last one was told since the last offer."""
+        """Introduce this rank to a keeper, and resend the messages that were sent since the last offer."""
         self._to_keeper = Pipe(self.world)
         self._to_keeper.send(keeper.hear_hello, self.place, self.rank.quorum or self._last)
         for message in self._said.values():
@@ -321,7 +321,7 @@ class Process:
             self._to_keeper.send(self.trainer.keeper.hear_rank, self.place, message)
 
     def on_message(self, effect: ev.Effect) -> None:
-        """Hear what the keeper says."""
+        """Handle a message from the keeper."""
         if not self.trainer.alive:
             return
         if isinstance(effect, ev.Offer):
@@ -348,10 +348,10 @@ class Process:
             self._mail = quorum
             if self._asked:
                 self._end_task()
-                self._ask()  # takes it, or asks again if it is of no use
+                self._ask()  # Accept the offer, or request another quorum if it is unusable.
             return
         if not self.rank.offer(quorum):
-            self._mail = quorum  # it is about to leave the quorum, and to ask
+            self._mail = quorum  # This rank is about to leave its quorum and request the next.
             return
         self.world.say(self.name, "hears of quorum %d", quorum.id)
         if quorum.seat(self.name) is None:
@@ -365,13 +365,13 @@ class Process:
     # -- what is next ---------------------------------------------------------------------------------
 
     def boundary(self) -> None:
-        """Between two steps, or on the way to one: do what is next."""
+        """Agree with the group's other ranks on the next action at a step boundary."""
         self._end_task()
         self._asked, self._talks = False, True
         self.trainer.agree("boundary", self, self.rank.group_status(self.world.now), self._act)
 
     def _act(self, words: list[int]) -> None:
-        self._end_task()  # of what an error has asked for meanwhile
+        self._end_task()  # Cancel calls that an error has scheduled in the meantime.
         self._talks = False
         rank = self.rank
         rank.apply_group_status(words, self.world.now)
@@ -392,7 +392,7 @@ class Process:
                 return
             self.progress += 1
         if rank.error and rank.phase in (Phase.MEETING, Phase.HEALING):
-            self.boundary()  # not in COMPARING: the other ranks of the group wait there for what it holds
+            self.boundary()  # Not in COMPARING, where the group's other ranks wait for this rank's digest.
             return
         acts = {
             Phase.OUT: self._ask,
@@ -406,7 +406,7 @@ class Process:
         acts[rank.phase]()
 
     def fail(self, why: str, *, quorum_id: int = 0, left_out: bool = False) -> None:
-        """The quorum is over: end the work in flight."""
+        """Abort the work in flight because the quorum has ended."""
         joins = self.rank.joins
         news = self.rank.fail(why, quorum_id=quorum_id, left_out=left_out, waited=self._has_waited())
         if news:
@@ -432,9 +432,9 @@ class Process:
         return self._doing in ("grads", "vote", "ask") and self.world.now - self._doing_since >= PATIENCE_S
 
     def _salvage_step(self) -> None:
-        """The quorum is over in the middle of a step: agree with the other ranks on whether to save that."""
+        """Agree with the group's other ranks on whether to salvage a step whose quorum has ended."""
         self._end_task()
-        if self._open:  # averages have been handed out
+        if self._open:  # The script has already received the averaged gradients.
             self.later(self.world.between(0.0, 0.1), self._counted, None)
         elif not self._talks:
             self._talk()
@@ -447,7 +447,7 @@ class Process:
         )
 
     def _decide(self, words: list[int]) -> None:
-        """Go on with the step if all ranks have their averages; else save it, or lose it, together."""
+        """Continue the step if all ranks have their averages; otherwise salvage or abandon it together."""
         self._talks = False
         quorum = self.rank.quorum
         self.rank.apply_group_status(words, self.world.now)
@@ -459,7 +459,8 @@ class Process:
             self.boundary()
         elif words[0]:
             self.cut()
-            self.later(self.world.between(0.0, 0.1), self._counted, None)  # it computes to the end
+            # The script finishes its computation.
+            self.later(self.world.between(0.0, 0.1), self._counted, None)
         else:
             self._open = True
             if self.rank.error:
@@ -482,7 +483,7 @@ class Process:
             self._said = {k: m for k, m in self._said.items() if k is ev.Leaving}
             self.boundary()
             return
-        if self.rank.leaving and not self.rank.resumes:  # that was news in this moment
+        if self.rank.leaving and not self.rank.resumes:  # The request to leave has only just arrived.
             self.boundary()
             return
         self._asked = True
@@ -498,7 +499,7 @@ class Process:
             self.later(HOPELESS_S, self._despair)
 
     def _unreached(self) -> tuple[str, ...]:
-        """Name the members of the quorum that came to nothing whose machines do not answer."""
+        """Return the members of the last quorum whose hosts do not respond, if its rendezvous failed."""
         if self._met or self._last is None:
             return ()
         job = self.replica.job
@@ -506,7 +507,7 @@ class Process:
         return tuple(r.name for r in others if not job.islands_meet(self.name, r.name) or r.machine_frozen)
 
     def _look_around(self, unreached: tuple[str, ...]) -> None:
-        """While waiting for a quorum, find out whether those who did not answer do so now."""
+        """While waiting for a quorum, check whether the unreachable members respond again."""
         if unreached != self._unreached():
             self._ask()
         else:
@@ -518,7 +519,7 @@ class Process:
 
     def _meet(self) -> None:
         quorum = self.rank.quorum
-        assert quorum is not None, "there is somebody to meet"
+        assert quorum is not None, "a rendezvous needs a quorum"
         self.group, self.next_group = self.replica.job.group(quorum, self.place), None
         self._met = self._met_ahead == quorum.id
         if self._met:
@@ -533,7 +534,7 @@ class Process:
 
     def _greeted(self, greetings: list[int]) -> None:
         quorum = self.rank.quorum
-        assert quorum is not None, "its members were met"
+        assert quorum is not None, "a greeting needs a quorum"
         plan = self.rank.met(greetings)
         self.replica.job.checks.enter(self, quorum, plan)
         if self.place == 0 and not plan.heals:
@@ -543,7 +544,7 @@ class Process:
         self.boundary()
 
     def drift(self) -> None:
-        """A bit of the state flips while it computes."""
+        """Flip a bit of the state if this rank is computing."""
         if self.rank.phase is Phase.COMPUTING and self.state is not None:
             self.state, self.drifted = hash((self.state, self.name, "flipped")), True
 
@@ -587,7 +588,7 @@ class Process:
         found = [group.members[r] for r in plan.sources if r not in group.left]
         sources = [s for s in found if s.trainer.runs() and job.can_talk(self, s)]
         early = (Phase.MEETING, Phase.COMPARING, Phase.COMPUTING)
-        if any(s.rank.phase in early for s in sources):  # nothing to serve yet
+        if any(s.rank.phase in early for s in sources):  # A source is not ready to send its state yet.
             self.later(0.05, self._end_heal)
             return
         sources = [s for s in sources if s.rank.phase is Phase.HEALING]
@@ -618,7 +619,7 @@ class Process:
         self.later(self.world.between(*COMPUTE_S), ends)
 
     def _end_lost(self) -> None:
-        """The script comes to the end of a step that does not count."""
+        """Finish the script's work on a step that will not be committed."""
         if self._is_held("", self._end_lost):
             return
         self._end_step()
@@ -661,7 +662,7 @@ class Process:
         self._collect(("vote", step), COLLECTIVE_S, ballot)
 
     def _counted(self, reduced: list[int] | None) -> None:
-        """The vote has ended; or there was none, as the step was lost before."""
+        """Handle the result of a vote. `reduced` is None if the vote failed or the step failed before it."""
         self._end_task()
         if self._is_held("", self._counted, reduced):
             return
@@ -691,7 +692,7 @@ class Process:
             self.state = None
             questions = 0 if (self.rank.version.step + 1) % 5 else job.num_questions
             self.rank.broke("the optimizer raised")
-            # A script may leave the evaluation out then; but not on one of several ranks.
+            # A script may then skip the evaluation, unless its group has several ranks.
             self._question = questions if len(self.trainer.ranks) > 1 else 0
             self._ask_others()
             return
@@ -709,7 +710,7 @@ class Process:
     # -- questions between two steps --------------------------------------------------------------------
 
     def _ask_others(self) -> None:
-        """As `TrainingStep` does for `average_metrics`; then begin the next step."""
+        """Run the collectives between steps, as for `average_metrics`, and then begin the next step."""
         if self._is_held("loader", self._ask_others):
             return
         if self._is_done():
@@ -753,9 +754,9 @@ class Process:
             self._ask_others()
 
     def _ready(self) -> None:
-        """It is among those who are left: ask again, if all of them do."""
+        """Continue in a quorum: repeat an interrupted collective if all members do, or begin a step."""
         if self._is_in_step:
-            self.later(self.world.between(0.0, 0.1), self._end_lost)  # it computes to the end
+            self.later(self.world.between(0.0, 0.1), self._end_lost)  # The script finishes its computation.
         elif self.rank.loop.is_ahead:
             self.boundary()
         elif self.rank.question:
@@ -788,7 +789,7 @@ class Process:
     ) -> None:
         self._end_task()
         self._doing, self._doing_since = kind if isinstance(kind, str) else kind[0], self.world.now
-        if self.group is None or self.rank.error:  # aborted in this moment
+        if self.group is None or self.rank.error:  # The quorum has just been aborted.
             self.later(0.0, self.fail, "the quorum is over")
             return
         self.group.arrive(kind, self, ballot or [0])
@@ -802,14 +803,15 @@ class Process:
             self._on_error(f"{doing}: {why}")
 
     def _on_error(self, why: str) -> None:
-        if self._doing == "ask" and self.group is not None:  # that of the last step, which may be over
+        # The group belongs to the last step's quorum, which may have ended.
+        if self._doing == "ask" and self.group is not None:
             self.rank.fail(why, quorum_id=self.group.quorum.id, waited=self._has_waited())
             self._hear(answer=False)
         else:
             self.fail(why)
 
     def on_failure(self, group: Group, kind: str | tuple[str, int], why: str) -> None:
-        """The collective failed here; the others may or may not know."""
+        """Handle a collective that has failed on this rank. The peers may not have noticed the failure."""
         if group is self.next_group:
             self.next_group.leave(self)
             self.next_group = None
@@ -820,7 +822,7 @@ class Process:
             self._on_error(f"{self._doing}: {why}")
 
     def on_result(self, group: Group, kind: str | tuple[str, int], result: list[int]) -> None:
-        """The collective has completed; go on to what follows it."""
+        """Continue with the action that follows a completed collective."""
         if group is self.next_group and kind == "meet":
             self._met_ahead = group.quorum.id
         if group is not self.group:
@@ -847,7 +849,7 @@ class Process:
 
 
 def mix(state: int | None, quorum: Quorum, step: int, place: int) -> int:
-    """Return the state after a step: the history, the members, the data it saw and what it has trained."""
+    """Return the state after a step, as a hash of the old state, the quorum, the step and the optimizer."""
     return hash((state, quorum.id, tuple(s.replica_id for s in quorum.seats), step, place))
 
 

@@ -91,7 +91,7 @@ class Orders:
         self._path(replica, "taken").unlink(missing_ok=True)
 
     def waiting(self) -> set[str]:
-        """Return the replica groups whose order has not been carried out yet."""
+        """Return the replica groups whose requested fault has not been injected yet."""
         return {path.stem for state in ("order", "taken") for path in self._folder.glob(f"*.{state}")}
 
 
