@@ -1,1 +1,1 @@
-"""Assign samples to replicas so that each sample is trained on once, for any membership."""
+"""Assign samples to replicas so that each sample is trained on once, even as replicas join and leave."""

@@ -1,12 +1,13 @@
-"""Advance a replicated position in a stream of samples when a step commits, and only then.
+"""Track the job's position in the stream of samples, and advance it only when a step is committed.
 
-The position is part of the state that a healing member receives. It follows from the previous position and
-from the members that began and committed the step, which are the same on all members. This module does not
-depend on datasets, workers or tensors; `stream` has the arithmetic.
+A healing replica receives the position with the rest of the state. The new position depends only on the
+previous position and on which replicas began and committed the step, so all replicas compute the same value.
+This module does not depend on datasets, workers or tensors; the arithmetic is in `ftkit.data.stream`.
 
-A script may leave out a batch on one replica only. The peers then wait for that replica's gradient, so the
-step is aborted and all members repeat it. All members must know which samples are skipped permanently. An
-aborted step ends the quorum, so they exchange those samples in the first step of each quorum.
+A script may leave out a batch on one replica only. The other replicas would then wait for that replica's
+gradient, so the step is aborted and all replicas repeat it. All replicas must also learn which samples are
+skipped permanently. They exchange that information in the first step of each quorum, because every aborted
+step is followed by a new quorum.
 """
 
 from __future__ import annotations
@@ -24,26 +25,33 @@ _TRIES = 3
 """How often a replica may get a batch without training on it before the batch is skipped."""
 
 _SEVERAL, _ONE = 1, 2
-"""Whether a replica takes several batches or one batch in a step."""
+"""The values of `Cursor._habit`: a replica draws several batches per step, or only one."""
 
 _ANY = 2**20
-"""How many batches of a step may lack a backward pass while the script's behavior is still unknown."""
+"""The initial value of `Cursor._together`, which allows any number of batches without a backward pass.
+
+It applies until the cursor has seen how the script trains.
+"""
 
 _ALL_AT_ONCE = _ANY - 1
-"""The corresponding value for a script that runs one backward pass for all batches of a step."""
+"""The value of `Cursor._together` for a script that runs a single backward pass for all batches of a step."""
 
 _LENGTH_BITS = 20
-"""Members exchange a span as one integer: its start, followed by its length in this many low bits."""
+"""The number of low bits that hold the length when a range of samples is packed into one integer.
+
+The higher bits hold the start of the range.
+"""
 
 
 class Cursor:
-    """The position of a job in its stream, which is equal on all replicas at the start of each step.
+    """The job's position in the stream of samples, which is equal on all replicas at the start of a step.
 
     With a `group_world_size` above 1, the ranks of a replica group split the group's batch. `name`
     distinguishes the streams of one job.
 
-    With `accumulate` (batches per rank) or `global_batch_size` (samples of all members), one draw covers a
-    whole step. Without them, a script that accumulates under `no_sync()` may draw several times in a step.
+    With `accumulate` (batches per rank) or `global_batch_size` (samples of all replicas together), one call
+    of `draw` returns the samples of a whole step. Without these options, a script that accumulates gradients
+    under `no_sync()` may call `draw` several times in a step.
     """
 
     def __init__(
@@ -59,7 +67,11 @@ class Cursor:
         group_world_size: int = 1,
         name: str = "data",
     ) -> None:
-        """Create the cursor; with `gives_up`, a second draw before a vote means a left-out batch."""
+        """Create the cursor.
+
+        With `gives_up`, a script that draws again before the step's commit vote is assumed to have left out
+        the previous batch, and the step is repeated.
+        """
         counts = {"batch_size": batch_size, "accumulate": accumulate, "global_batch_size": global_batch_size}
         for what, number in counts.items():
             if number is not None and number < 1:
@@ -73,13 +85,13 @@ class Cursor:
         self.place = StreamPosition()
         """The samples that the whole job has trained on in committed steps."""
         self.draws: list[Draw] = []
-        """This rank's draws in the current step; between a vote and the next draw, those of the last step."""
+        """The batches that this rank drew in the current step, or in the last step until the next draw."""
         self._handed: list[tuple[Part, int]] = []
-        """The parts that the script has received, each with the number of backward passes before it."""
+        """Each micro-batch given to the script, with the number of backward passes finished by that time."""
         self._num_forwards = 0
-        """How many forward passes had begun when the last part was handed out."""
+        """How many forward passes had begun when the script received the last micro-batch."""
         self.lost = False
-        """Whether this replica has left out a batch of the running step, so that the step is repeated."""
+        """Whether this replica has left out a batch of the current step, so the step must be repeated."""
         self.whole = accumulate is not None or global_batch_size is not None
         self._manager = manager
         self._engine = engine_of(manager)
@@ -95,12 +107,12 @@ class Cursor:
         self._begun_by: tuple[str, ...] = ()
         self._voted = False
         self._after: StreamPosition | None = None
-        """The position once the running step is committed; None if the step does not move it."""
+        """The position to adopt if the current step is committed; None if the step used no samples."""
         self._skipped: tuple[Span, ...] = ()
         """The samples that this replica skips permanently; kept until a committed step has recorded them."""
         self._skipped_by_all: tuple[Span, ...] = ()
         self._habit = 0
-        """How many batches this replica took in its last step (`_SEVERAL` or `_ONE`); 0 before the first."""
+        """Whether this replica drew `_SEVERAL` batches or `_ONE` in its last step; 0 before any step."""
         self._accumulates = False
         """Whether all members take several batches in a step without using `no_sync()`."""
         self._together = _ANY
@@ -125,11 +137,12 @@ class Cursor:
         return self.place.ended(self.stream.total)
 
     def draw(self) -> Draw | None:
-        """Begin a step unless one is running, and take this rank's share of the next global batch.
+        """Begin a step unless one is in progress, and return this rank's share of the next global batch.
 
-        Several draws in one step (gradient accumulation) take consecutive batches. After a failed vote the
-        same positions are drawn again and split among the new members. The result is None when the stream has
-        ended. No step begins then, because the peers may have left already.
+        Several calls in one step (gradient accumulation) return consecutive batches. If a step is not
+        committed, the same samples are drawn again and split among the new quorum's replicas. At the end of
+        the stream, this method returns None and begins no step, because the other replicas may have exited
+        already.
         """
         self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
         while not self.finished:
@@ -176,7 +189,11 @@ class Cursor:
         return drawn
 
     def _weigh(self, weight: float) -> None:
-        """Set this replica's weight. If a member dies afterwards, the step is repeated and not salvaged."""
+        """Set this replica's weight in the gradient average.
+
+        If a replica dies afterwards, the survivors repeat the step instead of completing it without that
+        replica.
+        """
         if self.lost:  # this replica sends no weight, but its peers wait for one before any gradient
             self._engine.break_off_backward()
         try:
@@ -206,7 +223,7 @@ class Cursor:
     # -- left-out batches ------------------------------------------------------------------------------
 
     def hand_out(self, part: Part) -> None:
-        """Record that the script receives this part of the last draw."""
+        """Record that the script is receiving `part`, a micro-batch of the last draw."""
         passes = self._engine.passes
         self._handed.append((part, passes.num_ended))
         self._num_forwards = passes.num_forwards
@@ -218,7 +235,7 @@ class Cursor:
             self._skip([part for part, _ in self._handed[-1:]])
 
     def _skip(self, parts: list[Part]) -> None:
-        """Skip these parts of the step, or this replica's whole share of its last draw."""
+        """Skip these micro-batches permanently, or the replica's whole last batch if `parts` is empty."""
         if parts and self._ranks == 1:
             self._skipped += tuple(span for part in parts for span in part.mine)
         else:  # the other ranks of the group have parts of their own
@@ -227,12 +244,12 @@ class Cursor:
         self._lose("this replica skips samples")
 
     def _without_pass(self) -> list[Part]:
-        """Return the parts for which the script ran no backward pass before it took the next batch."""
+        """Return the micro-batches for which the script ran no backward pass before taking the next one."""
         ended = [number for _, number in self._handed] + [self._engine.passes.num_ended]
         return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
 
     def _lacks_gradients(self) -> bool:
-        """Return whether the reported passes show that the script has left out a batch of the step."""
+        """Return whether the forward and backward passes so far show that the script left out a batch."""
         passes = self._engine.passes
         if not self._gives_up or passes.num_forwards == passes.num_ended == 0:
             return False
@@ -240,9 +257,10 @@ class Cursor:
         return len(self._handed) < drawn or self._num_together() > self._together
 
     def _num_together(self) -> int:
-        """Return how many batches of the step had no backward pass of their own, or `_ANY` if none had one.
+        """Return how many batches of the step were not followed by a backward pass of their own.
 
-        A script that runs one pass for all batches does so for any number of batches.
+        The result is `_ANY` if the step had no backward pass, and `_ALL_AT_ONCE` if a single backward pass
+        covered several batches that make up the whole step. Neither value depends on the number of batches.
         """
         missing, handed = len(self._without_pass()), len(self._handed)
         if 0 < missing >= handed - 1:
@@ -276,7 +294,7 @@ class Cursor:
         self._habit = habit
 
     def _note_failure(self) -> None:
-        """Record that a batch was not trained on; it is handed out again, or skipped after some attempts."""
+        """Record that a batch was not trained on, and skip it permanently after `_TRIES` such failures."""
         self._num_failed += 1
         indices = [i for draw in self.draws for i in self.stream.indices(draw.mine)]
         what = f"samples {str(indices[:8])[1:-1]}{' …' if len(indices) > 8 else ''} of {self._name!r}"
@@ -293,7 +311,10 @@ class Cursor:
         self._together = _ANY  # if it happens again immediately, it is the script's normal behavior
 
     def _check(self) -> None:
-        """Before a vote, check that every batch has a gradient, and add the position to the vote."""
+        """Check before the commit vote that every batch of the step had a backward pass.
+
+        The new stream position is also added to the vote, which fails if the replicas' positions differ.
+        """
         if self._after is not None:
             # The hash of a tuple of numbers is the same in all processes.
             self._engine.passes.add_position(hash(self._after) >> 8)
@@ -317,9 +338,10 @@ class Cursor:
             self._engine.break_off_backward()
 
     def _hear_members(self) -> None:
-        """In the first step of a quorum, exchange the members' settings and skipped samples.
+        """Exchange batch settings and skipped samples between the replicas, in a quorum's first step.
 
-        The members first agree on whether they accumulate by hand, and then send one skipped span at a time.
+        The replicas first agree on whether the script accumulates gradients without `no_sync()`. They then
+        exchange the ranges of skipped samples one at a time.
         """
         if not self._habit:
             self._warn_of_equal_samples()
@@ -362,7 +384,7 @@ class Cursor:
         return self.stream.state_dict(self.place, self.batch_size)
 
     def load_state_dict(self, state: Any) -> None:
-        """Adopt a position in the same stream; a different stream is refused."""
+        """Load a saved position, or raise `JobMismatch` if it belongs to a different stream."""
         self.place = self.stream.place_of(state, self._name)
         if state.get("batch_size") != self.batch_size:
             logger.warning(

@@ -1,7 +1,8 @@
-"""Give one member its assigned samples in local training, and report its progress in each round.
+"""Give a replica its assigned samples under LocalSGD or DiLoCo, and report its progress in each round.
 
-This module does for local training what `cursor` does for synchronous steps; `held` has the rules. The
-training thread draws the samples. It sees the assignment of a round once that round is merged.
+This module is the counterpart of `ftkit.data.cursor`, which serves synchronous training. The rules for
+assigning samples are in `ftkit.data.held`. The training thread draws the samples, and starts to use a round's
+new assignment once that round is merged into the model.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
 _ENDLESS = 2**62
 _MORE = 2
-"""For how many sync intervals a member holds samples, so that it need not wait when a round is late."""
+"""How many sync intervals' worth of samples a replica reserves, so that a late round does not stall it."""
 
 
 class Dealt(NamedTuple):
@@ -39,10 +40,10 @@ class Dealt(NamedTuple):
 
 
 class Dealer:
-    """The sample assigner of one member in local training."""
+    """The source of one replica's samples under LocalSGD or DiLoCo, which assign samples once per round."""
 
     def __init__(self, replica_id: str, num_fragments: int, wait: Callable[[], None]) -> None:
-        """Create the assigner; the training thread calls `wait` to wait for a round."""
+        """Create the dealer. `wait` is a function that blocks until the next round has finished."""
         self._replica_id = replica_id
         self._wait = wait
         # Owned by the round thread, and equal on all members.
@@ -55,12 +56,12 @@ class Dealer:
         self._share, self._ranks = 0, 1
         self.num_drawn = 0
         self.draws: list[Draw] = []
-        """The draws of the running inner step, or of the last one."""
+        """The batches drawn in the current inner step, or in the last step until the next draw."""
         self._step_is_over = False
         self._mine = StreamPosition()
-        """The samples that this member may still draw, stored as the holes of a position."""
+        """The samples that this replica may still draw, which are stored in the `holes` field."""
         self._num_done = 0
-        """How many of the drawn samples are reflected in the global parameters or were taken back."""
+        """How many drawn samples are settled: included in the global parameters, or given back."""
         self._before = 0
         self._marks = [0] * num_fragments
         """For each fragment, how many samples had been drawn at its last committed snapshot."""
@@ -71,7 +72,7 @@ class Dealer:
     # -- called by the loader --------------------------------------------------------------------------
 
     def open(self, stream: Stream, *, batch_size: int, group_rank: int, group_world_size: int) -> Dealer:
-        """Begin to read a stream; local training supports only one."""
+        """Start reading `stream`. Raises `ConfigError` if a stream is already open."""
         if self._stream is not None:
             raise ConfigError("local training supports one ftkit.DataLoader; use torch's for other data")
         if batch_size < 1:
@@ -140,9 +141,10 @@ class Dealer:
         return self._stream.state_dict(self.place, self.batch_size)
 
     def load_state_dict(self, state: object) -> None:
-        """Move to a position in the same stream before the first round; another stream is refused.
+        """Load a saved position before the first round; raise `JobMismatch` if it is from another stream.
 
-        An assignment that local training has already loaded is more precise, and is kept.
+        If `DiLoCo.load_state_dict` has already loaded an assignment of samples, that assignment is kept,
+        because it is more precise than the position.
         """
         assert self._stream is not None, "only a loader calls this, after open()"
         place = self._stream.place_of(state, "data")
@@ -159,7 +161,10 @@ class Dealer:
         self._step_is_over = True
 
     def mark(self, fragment: int, interval: int) -> None:
-        """Record a snapshot of a fragment; a sample is done once all fragments include it."""
+        """Record how many samples a fragment's snapshot includes, and prepare the report for the round.
+
+        A sample counts as trained only once the snapshots of all fragments include it.
+        """
         self._snapshot = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
         ahead = max(interval * self.batch_size * self._ranks, self.num_drawn - self._before)
@@ -192,7 +197,10 @@ class Dealer:
         return self.dealt.words[0] > 0 and not self.dealt.deal.held.get(self._replica_id)
 
     def agree(self, words: Sequence[int]) -> bool:
-        """Check which stream the members read, and return whether they read one."""
+        """Check that this replica reads the stream that `words` identifies, if it reads any stream.
+
+        Returns whether any replica reads a stream.
+        """
         if self._stream is not None and list(words) != self.words():
             raise JobMismatch(
                 "the members read different streams, so samples would be repeated and lost; give all "
@@ -212,12 +220,12 @@ class Dealer:
     # -- the state that members share --------------------------------------------------------------------
 
     def save(self) -> dict[str, object]:
-        """Return the assignment of all members."""
+        """Return the assignment of samples to all replicas, for a checkpoint or a joining replica."""
         deal, words = self.dealt
         place, held = msgspec.to_builtins((deal.place, deal.held))
         return {"words": list(words), **place, "held": held}
 
     def load(self, state: dict[str, Any]) -> None:
-        """Adopt the assignment of all members."""
+        """Load an assignment of samples that `save` returned."""
         held = msgspec.convert(state["held"], dict[str, tuple[Span, ...]])
         self.dealt = Dealt(Deal(msgspec.convert(state, StreamPosition), held), tuple(state["words"]))

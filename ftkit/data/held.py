@@ -1,9 +1,9 @@
-"""Assign the samples of a stream to the members of a job ahead of time, each sample to one member.
+"""Assign the samples of a stream to the replicas ahead of time, each sample to exactly one replica.
 
-This module is pure. In local training the members cannot agree on their samples in each step, so each member
-*holds* the samples that it will need until well after the next round, and draws only from those. In each
-round all members compute the same next `Deal` from their reports. The samples of a member that has left are
-assigned again.
+Under LocalSGD and DiLoCo, the replicas do not communicate in each step. Each replica therefore reserves
+("holds") enough samples to last until well after the next round, and draws only from those. In each round,
+all replicas exchange progress reports and compute the same new assignment (`Deal`). The samples of a replica
+that has left are assigned to other replicas. This module has no side effects.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from ftkit.data.stream import Span, StreamPosition, cut_spans, num_positions
 
 
 class Report(NamedTuple):
-    """A member's report in a round."""
+    """What a replica tells the others in a round: how many samples it has used and how many it wants."""
 
     done: int
-    """How many of its samples, counted from the first, are now reflected in the global parameters."""
+    """How many of the replica's assigned samples, from the first on, the global parameters now include."""
     wants: int
     """How many samples the member wants to hold from now on."""
     batch: int = 1
@@ -31,7 +31,7 @@ class Deal:
     """The samples that are assigned to each member, in the order in which the member draws them."""
 
     place: StreamPosition = field(default_factory=StreamPosition)
-    """The position up to which samples are assigned; returned samples are holes."""
+    """The position up to which samples are assigned. Its holes are samples that were given back."""
     held: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
 
     def next(self, reports: Mapping[str, Report], total: int | None) -> Deal:

@@ -1,8 +1,8 @@
 """Give each replica its share of a stream of samples, so that each sample is used once despite faults.
 
-The position in the stream is replicated state and advances only on a commit (`cursor`). A step that was not
-committed gets the same samples again, split among the current members. `stream` computes the split, and
-`prefetch` loads batches ahead.
+All replicas share one position in the stream, which advances only when a step is committed (see
+`ftkit.data.cursor`). A step that was not committed gets the same samples again, split among the current
+replicas. `ftkit.data.stream` computes the split, and `ftkit.data.prefetch` loads batches in advance.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _TORCH_OPTIONS: dict[str, tuple[object, str]] = {
     "num_replicas": (None, _PLACE),
     "rank": (None, _PLACE),
 }
-"""For each option of torch that cannot be chosen here: its only accepted value, and the reason."""
+"""The torch options that this loader does not support, each with its only accepted value and the reason."""
 
 
 def _check_torch_options(owner: str, options: dict[str, object]) -> None:
@@ -62,7 +62,7 @@ class MicroBatches:
     """
 
     def __init__(self, draw: Draw, load: Callable[[Part], Any], is_lost: Callable[[], bool]) -> None:
-        """Wrap a draw; iteration stops early once `is_lost` returns that the step will be repeated."""
+        """Wrap the samples of one step. Iteration stops early once `is_lost()` reports a failed step."""
         self._parts = draw.parts()
         self._load = load
         self._is_lost = is_lost
@@ -80,7 +80,11 @@ class MicroBatches:
 
 
 class _Iteration(Iterator[Any]):
-    """The result of `iter(loader)`; `itertools.islice` and a second `for` loop continue in it."""
+    """The iterator that `iter(loader)` returns.
+
+    Calling `iter()` on this object does not rewind the loader, so `itertools.islice` or a second `for` loop
+    continues where the previous one stopped.
+    """
 
     def __init__(self, draw: Callable[[], Any]) -> None:
         self._draw = draw
@@ -147,7 +151,7 @@ class DataLoader:
     """
 
     _gives_up = True
-    """Whether a batch counts as left out when the next one is drawn before a vote."""
+    """Whether drawing a second batch before the commit vote means that the first was left out."""
 
     def __init__(
         self,
@@ -184,7 +188,7 @@ class DataLoader:
         self._manager = manager
         self._engine = engine_of(manager)
         self._part: Part | None = None
-        """The part that was handed out last."""
+        """The micro-batch that the script received last."""
         self._stream = Stream(len(dataset), shuffle=shuffle, seed=seed, epochs=epochs)
         place = {"batch_size": batch_size, "group_rank": group_rank, "group_world_size": group_world_size}
         self._cursor: Cursor | Dealer
@@ -264,9 +268,9 @@ class DataLoader:
     def __len__(self) -> int:
         """Return the number of iterations over all epochs, or over one epoch if `epochs` is None.
 
-        The number assumes the replicas of the running step. Before the first step it assumes
-        `expected_replicas`, so all replicas get the same number, as a learning rate schedule requires. With
-        `global_batch_size` it does not depend on the replicas.
+        The result is computed for the number of replicas in the current step. Before the first step it is
+        computed for `expected_replicas`, so that all replicas get the same length for their learning rate
+        schedules. With `global_batch_size`, the result does not depend on the number of replicas.
         """
         return -(-(self._stream.total or self._stream.length) // self._per_batch())
 
@@ -278,10 +282,10 @@ class DataLoader:
 
     @property
     def indices(self) -> list[int]:
-        """The dataset indices that this rank trains on in the current step, for logs.
+        """The dataset indices that this rank trains on in the current step, for logging.
 
-        Between a vote and the next draw, these are the indices of the step that was voted on. The list is
-        empty if the last batch of the data had no sample left for this rank.
+        After a step has ended, the list describes that step until the next batch is drawn. The list is empty
+        if the last batch of the data had no sample left for this rank.
         """
         return [i for draw in self._cursor.draws for i in self._stream.indices(draw.mine)]
 
@@ -337,8 +341,9 @@ class DataLoader:
 class DistributedSampler(DataLoader):
     """A `batch_sampler` for torch's DataLoader that gives each sample to one replica, once.
 
-    The sampler begins the step, because the assignment of samples is known only then. It therefore cannot be
-    read ahead, and needs `num_workers=0`. `ftkit.DataLoader` does the same job and supports workers.
+    Drawing a batch from the sampler begins the training step, because samples can be assigned only when the
+    step's replicas are known. The sampler therefore does not allow prefetching and needs `num_workers=0`.
+    `ftkit.DataLoader` does the same job and supports workers.
 
     Args:
         manager: the manager of this replica.

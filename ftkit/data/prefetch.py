@@ -83,9 +83,9 @@ class _Orders:
 
 
 class Prefetcher:
-    """Return the batch of any part of a draw; that is fast if the part follows the previous one.
+    """Load micro-batches on request, and prefetch those that are expected to be requested next.
 
-    With `num_workers=0`, this process loads each batch when it is requested.
+    With `num_workers=0`, nothing is prefetched, and this process loads each batch when it is requested.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class Prefetcher:
         )
 
     def get(self, part: Part) -> object:
-        """Return the batch of a part, or raise the exception that the dataset raised for it."""
+        """Return the collated batch for `part`, or raise the exception that the dataset raised for it."""
         ordered = self._orders.ordered
         stale = 0
         if not ordered or ordered[0] is None or ordered[0].loaded != part.loaded:

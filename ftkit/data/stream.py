@@ -29,7 +29,7 @@ Span = tuple[int, int]
 
 
 def mixed(*numbers: int) -> int:
-    """Hash several numbers into a seed; a sum would give (1, 0) the same seed as (0, 1)."""
+    """Hash several numbers into one random seed. Unlike a sum, the hash depends on their order."""
     packed = ",".join(map(str, numbers)).encode()
     return int.from_bytes(hashlib.blake2b(packed, digest_size=8).digest(), "big") >> 1
 
@@ -75,13 +75,16 @@ def _share(spans: tuple[Span, ...], shares: int, i: int, least: int = 1) -> tupl
 
 
 def least_of(batch_size: int) -> int:
-    """Return the smallest non-empty batch of a rank; BatchNorm cannot train on a single sample."""
+    """Return the minimum size of a rank's non-empty batch.
+
+    The minimum is 2 if `batch_size` is above 2, because BatchNorm cannot train on a single sample.
+    """
     return 2 if batch_size > 2 else 1
 
 
 @dataclass(frozen=True, slots=True)
 class StreamPosition:
-    """The progress of a job: all positions before `position` are done, except for the holes."""
+    """The job's progress: every sample before `position` has been used, except for those in `holes`."""
 
     position: int = 0
     holes: tuple[Span, ...] = ()
@@ -103,7 +106,7 @@ class StreamPosition:
         return not self.holes and total is not None and self.position >= total
 
     def take(self, count: int, total: int | None) -> tuple[tuple[Span, ...], StreamPosition]:
-        """Return up to `count` next positions, and the progress after them."""
+        """Return the next `count` positions (fewer at the end of the stream) and the new progress."""
         from_holes = cut_spans(self.holes, 0, count)
         holes = cut_spans(self.holes, count)
         stop = self.position + count - num_positions(from_holes)
@@ -113,7 +116,7 @@ class StreamPosition:
         return from_holes + fresh, replace(self, position=stop, holes=holes)
 
     def without(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return this progress with some earlier positions marked as not done."""
+        """Return a copy in which `spans`, which lie before `position`, are marked as not trained on."""
         holes: list[Span] = []
         for start, stop in sorted((*self.holes, *spans)):
             if holes and holes[-1][1] == start:
@@ -123,7 +126,7 @@ class StreamPosition:
         return replace(self, holes=tuple(holes))
 
     def skipping(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return this progress with some remaining positions skipped permanently."""
+        """Return a copy in which the unused samples in `spans` are marked as permanently skipped."""
         skipped = sorted(spans)
         stop = max([self.position, *(last for _, last in skipped)])
         ahead = replace(self, position=stop).without([(self.position, stop)] if stop > self.position else ())
@@ -203,16 +206,17 @@ class Draw:
 
     @property
     def loss_scale(self) -> float:
-        """The factor that turns an unweighted mean over the group's ranks into a mean over its samples.
+        """The loss factor that gives all samples equal weight when the group's ranks are averaged.
 
-        It is 1.0 except in a short batch of a group that splits its batch.
+        It is 1.0 unless the ranks of the group have different numbers of samples, as in a short last batch.
         """
         return self.num_mine * self.ranks / self.weight if self.weight and self.ranks > 1 else 1.0
 
     def following(self) -> Draw | None:
-        """Return the next draw if the step commits and the membership stays, or None at the end.
+        """Return the next global batch, assuming that the step commits and the replicas stay the same.
 
-        If the last batch would have a single sample, the batch before it is one sample smaller.
+        Returns None at the end of the stream. If the last batch would have a single sample, the batch before
+        it is made one sample smaller.
         """
         if self.after.ended(self.total):
             return None
@@ -222,12 +226,12 @@ class Draw:
 
     @property
     def num_parts(self) -> int:
-        """The number of parts per rank; it is equal on all ranks, so that no rank waits for another."""
+        """The number of micro-batches per rank, equal on all ranks so that their collectives match."""
         most = -(-num_positions(self.batch) // self.shares)
         return -(-most // self.batch_size)
 
     def parts(self) -> list[Part]:
-        """Return the parts in which this rank takes its samples."""
+        """Return the micro-batches into which this rank's samples are divided."""
         return [Part(self, i) for i in range(self.num_parts)]
 
 
@@ -245,7 +249,11 @@ class Part:
 
     @property
     def loaded(self) -> tuple[Span, ...]:
-        """The positions to load: `mine`, or fillers of zero weight so that the rank still runs the pass."""
+        """The positions to load for this micro-batch, normally `mine`.
+
+        If `mine` is empty, filler samples of zero weight are loaded, so that the rank still runs a forward
+        and a backward pass.
+        """
         return self.mine or cut_spans(self.draw.batch, 0, self.draw.least)
 
     @property
@@ -260,7 +268,10 @@ class Part:
         return self.number == self.draw.num_parts - 1
 
     def following(self) -> Part | None:
-        """Return the next part if the step commits and the membership stays, or None at the end."""
+        """Return the next micro-batch, assuming that the step commits and the replicas stay the same.
+
+        Returns None at the end of the stream.
+        """
         if not self.is_last:
             return Part(self.draw, self.number + 1)
         draw = self.draw.following()

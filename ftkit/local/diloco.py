@@ -141,13 +141,13 @@ class DiLoCo:
         self._taken = 0
         """The value of `_done` at the last snapshot."""
         self._merge_at = 0
-        """The inner step, counted from the last round, at which the running round's result is merged."""
+        """The inner step, counted from the last round, at which the current round's result is merged."""
         self._waits = False
         """Whether training blocks at `_merge_at` until the result has arrived."""
         self._syncing = 0
         """The number of rounds that `sync` is still waiting for."""
         self._needs_round = False
-        """Whether this replica has used up its assigned samples."""
+        """Whether this replica has used up its samples and needs a round to be assigned new ones."""
         self._resumed_at: int | None = None
         """The `local_step` of the loaded checkpoint, or None if no checkpoint was loaded."""
         self._begun = False
@@ -183,7 +183,11 @@ class DiLoCo:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Stop local training; the manager stays in the job until it shuts down or the next round starts."""
+        """Stop local training.
+
+        The manager remains a member of the job until it is shut down or the other replicas start their next
+        round.
+        """
         while self._hooks:
             self._hooks.pop().remove()
         self._round_thread.close(finished=error is None)
@@ -320,7 +324,7 @@ class DiLoCo:
         self._engine.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
 
     def _adopt(self) -> None:
-        """Load the global parameters, and move to the other replicas' position in the schedule."""
+        """Load the global parameters into the model, and catch up with the other replicas' schedule."""
         self.last_round, healed = self._reported_place(), self._rounds.received
         self._take_global()
         self._round.since, self._round.merged = self._rounds.ahead, self.last_round.number
@@ -416,11 +420,12 @@ class DiLoCo:
                     tensor.copy_(value)
 
     def _hold_global(self) -> None:
-        """Make sure that the global parameters exist and that the model can be overwritten temporarily.
+        """Make sure that the global parameters are initialized and that the model is safe to overwrite.
 
-        Before the first quorum, the global parameters are copied from the model. Later, this waits until any
-        snapshot has been copied. With several ranks it also waits for the reduction, because no rank may
-        update its shard of the global parameters before the other ranks do.
+        Before the first quorum, this method copies the global parameters from the model. Later, it waits
+        until the round thread has finished copying any snapshot. If the replica group has several ranks, it
+        also waits for the all-reduce, because no rank may update its shard of the global parameters before
+        the other ranks do.
         """
         if not self._begun and self._resumed_at is None:
             self._global.copy_from_model()
@@ -430,9 +435,10 @@ class DiLoCo:
             self._round_thread.check()
 
     def state_dict(self) -> dict[str, object]:
-        """Return a copy of the outer state for a checkpoint, without the model and inner optimizer.
+        """Return a copy of the global parameters, the outer optimizer's state and the progress counters.
 
-        Each rank of a replica group holds its own shard of the state, so call this on every rank.
+        The result is meant for a checkpoint; save the model and the inner optimizer separately. Each rank of
+        a replica group holds its own shard of this state, so call this method on every rank.
         """
         self._hold_global()
         with self._round.still() as state:
@@ -444,10 +450,10 @@ class DiLoCo:
             return {self._rank: ({**copy.deepcopy(saved), **counters},)}
 
     def load_state_dict(self, state: dict[str, object]) -> None:
-        """Resume from a checkpoint. Call this before entering the context.
+        """Resume from the result of `state_dict`. Call this method before entering the `with` block.
 
-        The manager takes the checkpoint's version, so a replica that loaded a checkpoint sends its state to
-        the replicas that did not.
+        The manager's step count is restored too. A replica that loaded a checkpoint is therefore ahead of the
+        replicas that did not, and sends them its state.
         """
         if self._hooks:
             raise FtkitError("load the state of local training before entering its context")

@@ -63,7 +63,7 @@ class Fragment:
     parameters: tuple[torch.Tensor, ...]
     buffers: tuple[torch.Tensor, ...] = ()
     slots: tuple[tuple[nn.Module, str, torch.Size], ...] = ()
-    """The owner, name and initial shape of each buffer; a forward pass may replace or resize it."""
+    """The module, name and initial shape of each buffer, used to find a buffer that was replaced."""
 
     @property
     def tensors(self) -> tuple[torch.Tensor, ...]:
@@ -74,7 +74,11 @@ class Fragment:
 
 
 def _current(slot: tuple[nn.Module, str, torch.Size], first: torch.Tensor) -> torch.Tensor:
-    """Return the buffer that a module holds now. A resized buffer stays local, and a stand-in is averaged."""
+    """Return the tensor to average for a buffer, which is normally the module's current buffer.
+
+    A buffer whose shape has changed cannot be averaged. The original tensor `first` is returned in its place,
+    or zeros if `first` was resized too.
+    """
     module, name, shape = slot
     for buffer in (getattr(module, name, None), first):
         if isinstance(buffer, torch.Tensor) and buffer.shape == shape:

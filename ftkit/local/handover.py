@@ -1,10 +1,12 @@
-"""Pass requests and events between the training thread and the round thread of local training.
+"""Pass requests and events between the two threads of LocalSGD and DiLoCo.
 
-The training thread requests rounds, and processes the resulting events ("news") at the end of an inner step.
-The ranks of a replica group take each inner step together, so their model shards must change at the end of
-the same step. The group's round threads therefore agree on a step, slightly ahead of training, at whose end
-an event takes effect. A rank that is blocked on an event processes it immediately, which is safe because all
-ranks block at the same points.
+The training thread requests synchronization rounds. A background thread (the round thread) runs them and
+reports its progress as events, which the training thread processes at the end of an inner step.
+
+All ranks of a replica group must change their model shards at the end of the same inner step. For each event,
+the group's round threads therefore agree on a step in the near future at which the event takes effect. A rank
+that is blocked waiting for an event processes it immediately, which is safe because all ranks block at the
+same points.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 AHEAD = 2
-"""The number of inner steps by which events are scheduled ahead, so that no rank waits for the agreement."""
+"""How many inner steps in the future an event is scheduled, so that the ranks have time to agree on the step.
+"""
 
 Place = TypeVar("Place")
 
@@ -46,7 +49,10 @@ class Request(NamedTuple):
 
 
 class Handover(Generic[Place]):
-    """The channel for requests to the round thread and events from it. `Place` is a round's outcome."""
+    """The channel that carries requests to the round thread, and events back to the training thread.
+
+    The type parameter `Place` is the type that describes the outcome of a round.
+    """
 
     def __init__(self, agree: Callable[[int], int] | None, wake: Callable[[], None]) -> None:
         """Create the channel.
@@ -61,11 +67,12 @@ class Handover(Generic[Place]):
         self.in_quorum = False
         """Whether the replicas are connected and up to date. If not, a quorum forms in the background."""
         self.failed = False
-        """Whether the round has failed once. It is retried, but training no longer waits for it."""
+        """Whether an attempt at the current round has failed, so that training stops waiting for the round.
+        """
         self.received = False
         """Whether global parameters were received from peers and must be loaded into the model."""
         self.ahead = 0
-        """The most inner steps that any replica had taken since the last round, when the quorum began."""
+        """The largest number of inner steps since the last round on any replica, as of the quorum's start."""
         self.wanted = 0
         """The number of rounds that some replica has requested to run immediately."""
         self.place: Place | None = None
@@ -82,7 +89,7 @@ class Handover(Generic[Place]):
         self._news: deque[tuple[float, Callable[[], None]]] = deque()
         """The pending events, each with the inner step at whose end the training thread processes it."""
         self._pause_at = math.inf
-        """The inner step at whose end the training thread pauses until the ranks have agreed on a step."""
+        """The inner step after which training pauses until the ranks have agreed when an event applies."""
         self._look_at = math.inf
         """The first inner step at whose end the training thread must process an event or pause."""
 
@@ -94,7 +101,10 @@ class Handover(Generic[Place]):
         return self.state not in (State.RESTING, State.DONE)
 
     def end_step(self) -> bool:
-        """Count an inner step, and return True if there is work to do. Takes no lock (invariant L4)."""
+        """Count an inner step, and return True if the training thread has an event or a round to handle.
+
+        This method runs in every inner step, so it takes no lock (invariant L4).
+        """
         self._made += 1
         waits = self.state in (State.GATHERED, State.DONE) or self.received or self.wanted > 0
         waits = waits or self.errand is not None
@@ -126,7 +136,7 @@ class Handover(Generic[Place]):
             self._wake()
 
     def gather(self) -> None:
-        """Start a round that asks for the snapshot once all replicas have arrived."""
+        """Start a round in which the replicas first wait for each other, and only then take snapshots."""
         self.state, self.failed = State.GATHERING, False
         self._ask(Request(snapshot=False))
 
@@ -217,7 +227,7 @@ class Handover(Generic[Place]):
             self._changed.notify_all()
 
     def _propose_step(self) -> int:
-        """Propose an inner step that the training thread will not pass until the ranks have agreed."""
+        """Return a future inner step for an event, and make training pause there until the ranks agree."""
         with self._changed:
             while True:
                 self._pause_at = at = self._made + AHEAD

@@ -43,16 +43,16 @@ def _numbers(tensor: torch.Tensor) -> torch.Tensor:
 
 
 class GlobalParameters:
-    """The global parameters and the working memory of the running round.
+    """The global parameters (G), which are equal on all replicas, and the current round's work buffers.
 
-    The training thread and the round thread take turns, so no two methods run concurrently.
+    Both the training thread and the round thread call this object, but never at the same time.
 
     Args:
         fragments: the parts of the model, as returned by `fragments_of`.
         averages: whether to send parameters instead of differences and set G to their mean (LocalSGD).
         alpha: the weight, from 0 to 1, that a merge gives to the replica's local parameters.
-        keep_overlap: whether to keep all unsent updates. If False, `x = (1 - alpha) G' + alpha x`, as in the
-            Streaming DiLoCo paper.
+        keep_overlap: whether to keep all unsent updates. If False, the local parameters x become
+            `(1 - alpha) G + alpha x` with the new G, as in the Streaming DiLoCo paper.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class GlobalParameters:
         self._rest: list[torch.Tensor] = []
         """The tensors that are not averaged. A joining replica also receives them."""
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """The buffers in `_rest`, each with a copy, because the original may change while it is sent."""
+        """Pairs of a buffer that is not averaged and its copy, which cannot change while it is being sent."""
 
     def trained(self, fragment: int) -> torch.Tensor:
         """Return the global values of a fragment's parameters, without its buffers."""
@@ -118,7 +118,11 @@ class GlobalParameters:
 
     @torch.no_grad()
     def share_rest(self, model: nn.Module) -> None:
-        """Add frozen parameters and buffers such as masks to the shared state, before this replica joins."""
+        """Add the tensors that are not averaged to the state that is sent to joining replicas.
+
+        These tensors are frozen parameters and buffers such as masks. Call this method before joining a
+        quorum.
+        """
         averaged = {tensor for fragment in self.fragments for tensor in fragment.tensors}
         frozen = [local(p.detach()) for p in model.parameters() if p not in averaged]
         # Each replica keeps its own BatchNorm batch count.
@@ -128,7 +132,10 @@ class GlobalParameters:
 
     @torch.no_grad()
     def take_rest(self) -> None:
-        """Copy the received buffers into the model after joining; frozen parameters arrive in place."""
+        """Copy the received buffers that are not averaged into the model, after joining a quorum.
+
+        Frozen parameters need no copy, because they are received directly into the model.
+        """
         for buffer, copy in self._buffers:
             buffer.copy_(copy)
 
@@ -141,7 +148,7 @@ class GlobalParameters:
 
     @torch.no_grad()
     def copy_to_model(self) -> None:
-        """Copy the global parameters into the model, possibly only temporarily."""
+        """Overwrite the model's parameters and averaged buffers with the global values."""
         for p, flat in enumerate(self.values):
             for tensor, view in self._pairs(p, flat):
                 tensor.copy_(view)
@@ -158,7 +165,8 @@ class GlobalParameters:
     def take_buffers(self, fragment: int) -> None:
         """Take the snapshot of a fragment's buffers, which the forward pass modifies.
 
-        A buffer that is not finite is reset to its global value, so the replica keeps its parameter updates.
+        A buffer that contains NaN or infinity is reset to its global value. The replica can then still
+        contribute its parameter updates to the round.
         """
         begin = len(self.fragments[fragment].parameters)
         snapshots, values = self._pairs(fragment, self._own), self._pairs(fragment, self.values[fragment])
@@ -220,11 +228,12 @@ class GlobalParameters:
 
     @torch.no_grad()
     def step(self, fragment: int, contributors: int, *, sent: bool = True, unchanged: bool = False) -> None:
-        """Update G with the reduced sum divided by `contributors`, and prepare this replica's merge.
+        """Update the global parameters from the all-reduced sum, and prepare the merge into the model.
 
-        `sent` means that this replica contributed to the sum. `unchanged` means that its parameters have not
-        changed since the snapshot and that the sum contains its whole update. In that case the merge makes
-        the model bitwise equal to G.
+        The sum is divided by `contributors`. `sent` means that this replica contributed to the sum.
+        `unchanged` means that this replica's parameters have not changed since the snapshot and that the sum
+        contains its whole update. In that case the merge makes the model bitwise equal to the global
+        parameters.
         """
         values = self.values[fragment]
         own, mean = self._own[: values.numel()], self._mean[: values.numel()]
@@ -248,12 +257,16 @@ class GlobalParameters:
 
     @torch.no_grad()
     def skip(self, fragment: int) -> None:
-        """Leave G unchanged and make the merge a no-op, for a round in which no replica has an update."""
+        """Keep the global parameters and make the merge a no-op, because no replica has an update."""
         self._own[: self.values[fragment].numel()].zero_()
         self._keep = 1.0
 
     def _unlearn(self, own: torch.Tensor, values: torch.Tensor, *, sent: bool) -> None:
-        """Convert the sent update q into q - G. Adding the new G then gives the merge term."""
+        """Subtract the old global parameters (`values`) from the update that this replica sent (`own`).
+
+        The result is stored in `own`. Adding the new global parameters to it gives the change to apply to the
+        model.
+        """
         if not sent:
             torch.neg(values, out=own)
         elif self._averages:
@@ -264,7 +277,7 @@ class GlobalParameters:
     # -- healing and checkpoints ---------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, object]:
-        """Return the live outer state, which is equal on all replicas."""
+        """Return the global parameters, outer optimizer state and unaveraged tensors, without copying."""
         return {
             "values": self.values,
             "optimizer": None if self.optimizer is None else self.optimizer.state_dict(),
@@ -313,7 +326,7 @@ class Nesterov:
             value.sub_(update.add_(moment * momentum).mul_(self.lr))
 
     def state_dict(self) -> object:
-        """Return the live momentum buffers and the number of rounds of each fragment."""
+        """Return the momentum buffers (not copies) and the number of rounds of each fragment."""
         return {"moments": self._moments, "rounds": list(self._rounds)}
 
     def load_state_dict(self, state: object) -> None:
@@ -327,7 +340,10 @@ class Nesterov:
 
 
 class GivenOptimizer:
-    """The user's outer optimizer, or one per fragment, redirected from the model's parameters to G."""
+    """An adapter that makes the user's outer optimizer update the global parameters instead of the model.
+
+    The user may pass one optimizer for the whole model or one optimizer per fragment.
+    """
 
     def __init__(
         self, parameters: GlobalParameters, given: torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
@@ -382,7 +398,7 @@ class GivenOptimizer:
             value.grad = None
 
     def state_dict(self) -> object:
-        """Return the live state of all optimizers."""
+        """Return the state dicts of all outer optimizers, without copying their tensors."""
         return [optimizer.state_dict() for optimizer in self._optimizers]
 
     def load_state_dict(self, state: Any) -> None:

@@ -23,9 +23,10 @@ from ftkit.runtime.peers import Peers
 logger = logging.getLogger(__name__)
 
 PARTING_S = 10.0
-"""The number of seconds for which a leaving replica looks for peers that can receive its unsent updates.
+"""How many seconds a leaving replica searches for peers to which it can send its last updates.
 
-Once it has found peers, it waits without a time limit for their current inner steps and its own.
+Once the replica has found peers, it waits without a time limit until all of them, and the replica itself,
+have finished the current inner step.
 """
 
 Place = TypeVar("Place")
@@ -45,7 +46,7 @@ class Round(Protocol[PlaceOf]):
         """Return True if this replica needs a round immediately after joining."""
 
     def copy(self) -> None:
-        """Copy the snapshot."""
+        """Copy the model's current parameters into the snapshot for this round."""
 
     def prepare(self, peers: Peers) -> None:
         """Process the copied snapshot while training continues."""
@@ -54,19 +55,25 @@ class Round(Protocol[PlaceOf]):
         """Wait until all replicas have arrived at the round. Raises GroupError."""
 
     def reduce(self, peers: Peers) -> None:
-        """All-reduce the snapshot's update over the replicas. Can be retried. Raises GroupError."""
+        """All-reduce the update in the snapshot over the replicas.
+
+        Raises `GroupError` if communication fails, in which case the call can be repeated.
+        """
 
     def apply(self, *, unchanged: bool) -> None:
         """Update the global parameters. `unchanged` means that no inner step followed the snapshot."""
 
     def reckon(self) -> None:
-        """Hash the values that the round changed, for comparison in the next round. No peer waits for it."""
+        """Hash the global parameters that this round changed, so that the next round can detect divergence.
+
+        This method runs after the round is committed, so it does not delay the other replicas.
+        """
 
     def load(self, state: object) -> None:
         """Load the global parameters received from the other replicas."""
 
     def joined(self) -> None:
-        """Record that a join has succeeded or failed, so the transport no longer accesses the state."""
+        """Record that an attempt to join a quorum has ended, so no transfer is accessing the state."""
 
 
 class RoundThread(Generic[Place]):
@@ -83,9 +90,12 @@ class RoundThread(Generic[Place]):
         self._closed = False
         # Only the round thread accesses these fields.
         self._stage = State.RESTING
-        """RESTING, GATHERING, or REDUCING from the copy until the commit. Quorum changes do not reset it."""
+        """The stage of the current round, which a change of quorum does not reset.
+
+        It is RESTING, GATHERING or REDUCING. REDUCING lasts from the snapshot until the commit.
+        """
         self._request = Request(snapshot=False)
-        """The request that is being served."""
+        """The training thread's request that started the current round."""
         self._healed = self._settled = False
         """Whether joining the last quorum loaded a peer's state, or applied a pending round."""
         self._is_new = True
@@ -104,7 +114,10 @@ class RoundThread(Generic[Place]):
             self.check()
 
     def check(self) -> None:
-        """Run the round thread's pending callback, and re-raise its exception (`Left` on a graceful exit)."""
+        """Run any callback that the round thread has requested, and re-raise any exception of that thread.
+
+        The exception is `Left` if this replica has left the job gracefully.
+        """
         errand, self.handover.errand = self.handover.errand, None
         if errand is not None:
             errand()
@@ -129,7 +142,10 @@ class RoundThread(Generic[Place]):
         self._healed, self._stage = True, State.RESTING
 
     def settle(self) -> bool:
-        """Apply the pending round after learning that its vote succeeded. Return False if there is none."""
+        """Apply the pending round, whose commit vote has turned out to be successful.
+
+        Returns False if no round is pending.
+        """
         if self._stage is not State.REDUCING:
             return False
         self._apply()
@@ -150,7 +166,10 @@ class RoundThread(Generic[Place]):
             self._end(error)
 
     def _end(self, error: BaseException) -> None:
-        """Pass `error` to the training thread. A graceful exit happens in the same step on all ranks."""
+        """Pass `error` to the training thread.
+
+        If the error signals a graceful exit, all ranks of the group receive it in the same inner step.
+        """
         try:
             self.handover.tell(
                 self.handover.ended, error, at_once=not isinstance(error, Left | AlreadyFinished)
@@ -224,7 +243,10 @@ class RoundThread(Generic[Place]):
         )
 
     def _share_inner_state(self) -> None:
-        """Send the script's own state to new replicas. At the start of a job, all replicas already agree."""
+        """Send the state that the training script has registered to replicas that join a running job.
+
+        Nothing is sent at the start of a job, when all replicas already have the same state.
+        """
         new, trains = self._is_new and self._healed, bool(self._round.ahead() or self._peers.version.step > 0)
         self._peers.share_inner_state(
             lambda errand: self.handover.tell(self.handover.asked, errand), new=new, old=trains and not new
@@ -259,7 +281,7 @@ class RoundThread(Generic[Place]):
         self._round.reckon()
 
     def _begin(self) -> None:
-        """Start serving the training thread's request."""
+        """Take the training thread's pending request, and start the round that it asks for."""
         self._request = self.handover.take_request()
         if self._request.snapshot:
             self._copy()

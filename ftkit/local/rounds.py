@@ -1,7 +1,8 @@
-"""The work of one DiLoCo round, which runs on the round thread concurrently with training.
+"""The work of one DiLoCo round, which runs on a background thread concurrently with training.
 
-The training thread supplies a weight with the snapshot, merges the result afterwards, and reads the global
-parameters. A lock prevents it from reading them while they change.
+The training thread sets the weight of this replica's snapshot before the round, and merges the result into
+the model afterwards. A lock prevents the training thread from reading the global parameters while a round
+updates them.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Place:
     members: tuple[str, ...]
     """The participating replicas in rank order; empty if this replica received the state from a peer."""
     inner_steps: int
-    """The number of inner steps that the schedule has counted up to this round."""
+    """The job-wide number of inner steps up to this round, not counting extra steps of fast replicas."""
     scheduled: bool
     """Whether the round was due according to the schedule on at least one replica."""
     asked_for: bool
@@ -71,7 +72,7 @@ class FragmentRound:
         self.number = 0
         """The number of committed rounds. It is equal on all replicas and selects the next fragment (L5)."""
         self.inner_steps = 0
-        """The number of inner steps that the schedule has counted up to the last committed round."""
+        """The job-wide number of inner steps up to the last committed round, according to the schedule."""
         self.schedules: dict[str, Any] = {}
         """The learning rate schedulers' state at an earlier round, saved by the training thread."""
         self.weight = 0
@@ -81,7 +82,7 @@ class FragmentRound:
         self.asked_for = False
         """Whether all replicas have requested the round by calling `sync`."""
         self.stream: list[int] = [0, 0]
-        """The data stream that this replica was reading at the request, encoded by `Dealer.words`."""
+        """The identifier (`Dealer.words`) of the data stream that this replica read when the round began."""
         self.sound = True
         """Whether this replica's parameters are finite."""
         self._deals = False
@@ -93,7 +94,7 @@ class FragmentRound:
         self._differed = False
         self._lock = threading.Lock()
         self._open = False
-        """Whether the transport may currently read or write the state."""
+        """Whether the lock is held because a state transfer may be reading or writing the state."""
 
     @property
     def fragment(self) -> int:
@@ -110,13 +111,13 @@ class FragmentRound:
         return 0 if self.scheduled and self.merged < self.number else self.since
 
     def asks(self) -> bool:
-        """Return True if this replica needs a round immediately, because rounds assign the samples."""
+        """Return True if this replica has no samples yet, and needs a round now to be assigned some."""
         return self._dealer.asks()
 
     # -- the round -----------------------------------------------------------------------------------
 
     def copy(self) -> None:
-        """Copy the snapshot."""
+        """Copy the current fragment's parameters from the model into the snapshot."""
         self._global.take(self.fragment)
 
     def prepare(self, peers: Peers) -> None:
@@ -205,7 +206,10 @@ class FragmentRound:
     # -- the state that members share ------------------------------------------------------------------
 
     def save(self) -> object:
-        """Return the live state, to be sent or received in place. It stays locked until `joined`."""
+        """Lock the state and return it without copying, so that it can be sent or received in place.
+
+        The state stays locked until `joined` is called.
+        """
         if not self._open:
             self._lock.acquire()
             self._open = True
