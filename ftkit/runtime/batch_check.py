@@ -24,7 +24,7 @@ SLOTS = 8
 _STEPS = 4
 """How many steps of each quorum are checked."""
 _REMEMBERED = 256
-"""How many hashes the job keeps, from its beginning on."""
+"""The maximum number of batch hashes that are remembered. The job's earliest hashes are the ones kept."""
 _SAMPLE = 1 << 18
 """How many elements of a large input are hashed, at least."""
 _DEPTH = 4
@@ -54,7 +54,7 @@ class BatchCheck:
         self._handles: list[RemovableHandle] = []
         self._steps_left = 0
         self._hash = 0
-        """The hash of the running step's inputs, or 0 if there were none."""
+        """The hash of the current step's inputs, or 0 if there were none."""
         self._identical, self._repeated = _Evidence(_IDENTICAL), _Evidence(_REPEATED)
 
     def load(self, seen: Iterable[int]) -> None:
@@ -64,7 +64,11 @@ class BatchCheck:
             self._before = set(self.seen)
 
     def start(self, models: Iterable[torch.nn.Module], *, data_is_healed: bool) -> None:
-        """Check the next steps. If `data_is_healed`, a loader keeps the position, so nothing is repeated."""
+        """Hook `models` so that their inputs are hashed in the next few steps.
+
+        `data_is_healed` means that a data loader restores its position from peers. The check for repeated
+        data is then skipped.
+        """
         self.stop()
         self._steps_left = _STEPS
         self._identical.reset()
@@ -86,13 +90,13 @@ class BatchCheck:
                 self._hash = zlib.crc32(_bytes_of(tensor), self._hash) or 1
 
     def ballot(self, place: int) -> list[int]:
-        """Return the numbers that the replica with the rank `place` adds to its ballot."""
+        """Return the hash slots to send with the commit vote; `place` is this replica's rank."""
         slots = [0] * SLOTS
         slots[place % SLOTS] = self._hash
         return slots
 
     def compare(self, slots: Sequence[int], place: int) -> None:
-        """Compare this replica's hash with the reduced ballots of a committed step."""
+        """Compare this replica's batch hash with all replicas' hashes after a committed step."""
         self._has_stepped = True
         if not self._steps_left:
             return
@@ -115,9 +119,10 @@ class BatchCheck:
 
 
 class _Evidence:
-    """A warning that is logged once, when two different batches have matched and none has failed to.
+    """A warning that is logged once, when enough batch hashes have matched.
 
-    One matching hash proves nothing, because the only inputs of a model may be constants.
+    At least two distinct batches must match, and no batch may differ. A single matching hash proves nothing,
+    because the only inputs of a model may be constants.
     """
 
     def __init__(self, message: str) -> None:

@@ -32,7 +32,7 @@ _starts = itertools.count()
 """The number of managers that this process has created."""
 
 _trainings: Counter[tuple[str, str]] = Counter()
-"""The number of trainings that each replica group has completed here. A script may run several."""
+"""The number of training runs that this process has completed, by job name and replica id."""
 
 
 class Bootstrap:
@@ -61,7 +61,7 @@ class Bootstrap:
         self._number = next(_starts)
         self._training = _trainings[settings.job, settings.replica_id]
         self.may_be_left_out = False
-        """Whether the script can skip this training if the other members are already in a later one."""
+        """Whether the script can skip this training run if its peers have begun a later run."""
         self._layout: tuple[str, ...] = ()
         self._planned_replicas = 0
         kind = LoneKeeper if settings.alone else KeeperClient
@@ -171,7 +171,7 @@ class Bootstrap:
         return welcome
 
     def end_training(self) -> None:
-        """Record that this training is complete, so that the next manager belongs to the next training."""
+        """Record that this training run is complete, so that the next manager joins the next run."""
         _trainings[self._settings.job, self._settings.replica_id] = self._training + 1
 
     def close(self) -> None:

@@ -40,7 +40,10 @@ _SAMPLE = 1024
 """How many elements of a bucket are checked for finiteness; an infinity soon spreads to all elements."""
 
 _HUGE = 1e38
-"""A square of this size is almost infinite, and most optimizers would keep it in their state for good."""
+"""The limit above which a sum of squared gradients counts as infinite.
+
+Such a value is close to float32 overflow, and would stay in the state of most optimizers permanently.
+"""
 
 _BROKEN_OFF = "an exception interrupted a backward pass of this replica after its first gradients were sent"
 
@@ -129,7 +132,7 @@ class Collective:
 
 
 class Collectives:
-    """All reductions of the running step, in the order in which every member starts them."""
+    """The queue of the current step's all-reduces, which every replica starts in the same order."""
 
     def __init__(
         self, launch: Launch, on_error: Callable[[Exception], None], gate: Gate = lambda current: True
@@ -143,12 +146,12 @@ class Collectives:
         self._on_error = on_error
         self._gate = gate
         self.opened = False
-        """Whether the gate has returned True in this step."""
+        """Whether the `gate` callback has allowed averaged gradients to be released in this step."""
         self.lock = threading.RLock()
         self._calls: list[Collective] = []
         """The reductions whose results have not been released; this list keeps their tensors alive."""
         self._unproven: deque[Work] = deque()
-        """The works whose results were released before the device had executed them."""
+        """The `Work` handles whose results were returned to the caller before the GPU had finished them."""
         self._generation = 0
         self._handed_out = False
         self._broken_off = False
@@ -159,7 +162,7 @@ class Collectives:
         """Whether the sampled averages of this step and their squares are finite; equal on all members."""
         self.failed = False
         self.paused = False
-        """Whether new reductions are held back while it is decided whether the step can be salvaged."""
+        """Whether new all-reduces are only queued, until it is known if the step survives a failure."""
         self.num_begun = 0
         """How many reductions the script has asked for in this step."""
 
@@ -196,7 +199,7 @@ class Collectives:
         return call
 
     def collect(self, calls: list[Collective]) -> None:
-        """Wait for these reductions and release their results; the salvager handles any failure."""
+        """Wait for the given all-reduces and release their results; failures go to `on_error`."""
         with self.lock:
             if self.paused or self.failed:
                 return
@@ -259,7 +262,7 @@ class Collectives:
                 self._failed(GroupError(_BROKEN_OFF), self._generation)
 
     def end_backward(self) -> None:
-        """Record that no backward pass is running; one that has not sent its last bucket was interrupted."""
+        """Fail the step if the backward pass that has just ended did not send its last gradient bucket."""
         held = [call for call in tuple(self._calls) if call.held]
         if held and not held[-1].last:
             self.break_off()
@@ -343,7 +346,10 @@ class Collectives:
         return sum(not work.is_completed() for work in works)
 
     def is_stuck(self, for_s: float) -> bool:
-        """Return True if a reduction has waited for `for_s` seconds, even to start. This takes no lock."""
+        """Return True if an all-reduce is pending and none has started or finished for `for_s` seconds.
+
+        This method takes no lock.
+        """
         if self.paused or self.failed or time.monotonic() - self.moved_at < for_s:
             return False
         calls = [c for c in tuple(self._calls) if c.started and not c.done]

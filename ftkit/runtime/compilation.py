@@ -1,6 +1,7 @@
-"""Put each compilation by `torch.compile` into a section, because a replica that joins compiles alone.
+"""Mark each `torch.compile` compilation as a known slow phase, so that it is not taken for a hang.
 
-This module uses undocumented callbacks of torch (H7).
+A replica that joins later has to compile while its peers do not. This module uses undocumented callbacks of
+torch (H7).
 """
 
 from __future__ import annotations

@@ -101,7 +101,10 @@ class Connections:
     # -- the members of a quorum -----------------------------------------------------------------------
 
     def allow_meeting(self) -> None:
-        """Allow the next `meet`. From now on, `abort` also cancels a `meet` that has not started yet."""
+        """Clear an earlier abort, so that the next rendezvous (`meet`) can run.
+
+        An `abort` after this call cancels that rendezvous, even if the rendezvous has not started yet.
+        """
         with self._lock:
             self._aborted = None
 
@@ -162,7 +165,10 @@ class Connections:
         return sum(words[place] for place in plane.groups[plane.group]) % WRAP or 1
 
     def meet_ahead(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Connect to an upcoming quorum during the current one. Raises GroupError if a member is missing."""
+        """Connect to the members of the next quorum while the current quorum is still training.
+
+        Raises GroupError if a member is missing.
+        """
         votes = self._box(self._settings.collective_timeout)
         with self._lock:
             self._ahead[quorum.id] = votes

@@ -21,13 +21,16 @@ _MAX_NAMES = 8
 
 
 class Divergence:
-    """The exceptions to the rule that all replicas hold equal parameters, and the last violation of it."""
+    """Tracks which parameters may differ between replicas, and which tensors differed unexpectedly."""
 
     def __init__(self) -> None:
         self.exempt: set[torch.Tensor] = set()
         """Parameters that are left out of the digest, together with their optimizer state."""
         self.suspects: set[torch.Tensor] = set()
-        """Parameters that have differed; wrappers check whether the forward pass writes to them."""
+        """The parameters that have differed between replicas.
+
+        Model wrappers check whether the forward pass modifies these parameters.
+        """
         self._differing: list[str] = []
 
     def excuse(self, parameter: torch.Tensor) -> None:

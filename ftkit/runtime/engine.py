@@ -84,7 +84,7 @@ class Engine:
             Hooks(self.current_step) for _ in range(6)
         )
         self.committed = self.saves = False
-        """Whether the last vote succeeded, and whether this group should write a checkpoint of that step."""
+        """Whether the last step was committed, and whether this group should checkpoint that step."""
         self._models: list[torch.nn.Module] = []
         self._num_buckets = 0
         self._warned_of_clipping = False
@@ -97,7 +97,10 @@ class Engine:
         self.dealer: object = None  # In local training, it assigns samples to `DataLoader`.
         self.timeline = Timeline()
         self.replaces_device_group = False
-        """Whether local training replaces a group that cannot send host tensors, instead of refusing it."""
+        """Whether local training switches to gloo if the process group cannot send CPU tensors.
+
+        If False, such a process group causes an error.
+        """
         self.state.register("ftkit", self._load_counters, self._save_counters)
         with ExitStack() as opened:  # If creating a component fails, this closes the others.
             self._open(opened, pg, transport, user_data)
@@ -115,7 +118,7 @@ class Engine:
 
     @property
     def quorum_id(self) -> int:
-        """The id of the running step's quorum, 0 before the first."""
+        """The id of the current step's quorum, 0 before the first."""
         quorum = self.step.quorums.quorum
         return 0 if quorum is None else quorum.id
 
@@ -150,7 +153,7 @@ class Engine:
         opened.callback(quorums.progress.close)
         self.step = TrainingStep(quorums)
         self.passes = self.step.passes
-        """The record of the running step's forward and backward passes."""
+        """The record of the current step's forward and backward passes."""
         opened.callback(Watchdog(self.step).close)
         opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
 
@@ -253,11 +256,11 @@ class Engine:
             self.start_step()
 
     def cuts_differ(self) -> bool:
-        """Return whether the groups that began the running step shard the model differently."""
+        """Return whether the replica groups in the current step use different sharding layouts."""
         return self.step.cuts_differ
 
     def num_contributors(self) -> int:
-        """Return the divisor for gradients, which is 1 if the replicas have weights in this step."""
+        """Return the divisor for gradients: the number of replicas, or 1 for a weighted average."""
         return self.step.num_contributors()
 
     def reduce_bucket(
@@ -299,14 +302,20 @@ class Engine:
         self.step.collectives.break_off()
 
     def train_locally(self, dealer: object = None) -> Peers:
-        """Hand this rank over to the round thread of `LocalSGD` or `DiLoCo`, before the first step."""
+        """Switch to local training, in which a background thread does all communication.
+
+        `LocalSGD` and `DiLoCo` call this before the first step.
+        """
         given = self.connections.data
         if self.replaces_device_group and not given.takes_host_tensors:
             logger.info("local training averages over gloo, not over %s", type(given).__name__)
             self.connections.data = self.default_group()
             given.close()
         if self.joined or self.peers is not None:
-            raise FtkitError("LocalSGD and DiLoCo need a manager of their own that has not made a step yet")
+            raise FtkitError(
+                "this manager has already joined the job or is used by another LocalSGD or DiLoCo; "
+                "create a new Manager for each LocalSGD or DiLoCo, and do not start a step with it first"
+            )
         self.refuse_shared(*(name for name in self.state.names if name not in ("ftkit", "user")))
         if not self.connections.data.takes_host_tensors:
             raise ConfigError(
@@ -320,19 +329,24 @@ class Engine:
 
     @staticmethod
     def refuse_shared(*names: str) -> None:
-        """Raise an error for state parts that would need to be synchronized in every step."""
+        """Raise `ConfigError` if any `names` are given.
+
+        The names are state entries that must be synchronized in every step, which LocalSGD and DiLoCo cannot
+        do.
+        """
         if names:
             raise ConfigError(
-                f"with LocalSGD and DiLoCo replicas share the global parameters only, and not {names[0]!r}: "
-                "create ftkit's DataLoader after them, and use torch's own optimizer and GradScaler"
+                f"LocalSGD and DiLoCo synchronize only the global parameters, not the state {names[0]!r}; "
+                "create ftkit's DataLoader after LocalSGD or DiLoCo, and use torch's own optimizer and "
+                "GradScaler"
             )
 
     def refuse_in_local_training(self) -> None:
-        """Raise an error if the round thread of LocalSGD or DiLoCo owns this engine."""
+        """Raise an error if LocalSGD or DiLoCo is in use, since only their thread may communicate."""
         if self.peers is not None:
             raise FtkitError(
-                "LocalSGD and DiLoCo communicate from a thread of their own, and an inner step "
-                "sends nothing, so the script must not begin a step of the manager or reduce a tensor"
+                "the script began a manager step or reduced a tensor, but LocalSGD and DiLoCo do all "
+                "communication on a thread of their own; remove that call from the training loop"
             )
 
     def note_merge(self, step: int, *, saves: bool = False, healed: bool = False) -> None:
@@ -347,7 +361,7 @@ class Engine:
         self.commits.call()
 
     def should_commit(self) -> bool:
-        """Vote on the running step, and return whether all members commit it."""
+        """Vote on the current step, and return whether all members commit it."""
         num_buckets = self._num_buckets
         self.step.passes.end()
         if self._num_buckets > num_buckets and len(self.step_members()) > 1 and not self._warned_of_clipping:
@@ -381,7 +395,10 @@ class Engine:
             self.commits.call()
 
     def finish_update(self) -> None:
-        """Finish a step that only waits for a further optimizer, because the script reads its result now."""
+        """Finish the current step now, if it is only waiting for another optimizer to step.
+
+        This is called when the script is about to read the result of the step.
+        """
         if self.passes.updates.is_incomplete:
             self.finish_step()
 
@@ -403,9 +420,10 @@ class Engine:
             raise FtkitError(f"the members are not known before the job is joined: {how} first")
 
     def step_members(self) -> tuple[str, ...]:
-        """Return the replica groups that began the running step, in the order of their ranks.
+        """Return the ids of the replica groups at the start of the current step, in rank order.
 
-        The result is the same on all of them, whereas `members()` shrinks when a step is salvaged.
+        The result is the same on every replica, whereas `members()` shrinks if a replica dies during the step
+        and the others finish the step.
         """
         return self.step.begun_by
 
@@ -428,7 +446,7 @@ class Engine:
         return self.step.share()
 
     def participating_rank(self) -> int:
-        """Return this replica group's rank in the running step."""
+        """Return this replica group's rank in the current step."""
         self.need_quorum()
         plan = self.step.rank.plan
         return 0 if plan is None else plan.replica_rank
@@ -467,7 +485,10 @@ class Engine:
         self.state.declare_optimizer(optimizer, create_state)
 
     def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:
-        """Register a loader's functions that report the end of its data and close it at shutdown."""
+        """Register two callbacks of a data loader.
+
+        `has_ended` returns whether the loader is exhausted, and `close` is called at shutdown.
+        """
         self._streams.append(has_ended)
         found = weakref.WeakMethod(close)  # A script may create a new loader for each epoch.
         self.opened.callback(lambda: (end := found()) and end())
@@ -514,7 +535,7 @@ class Engine:
         self.leave(ended=ended)
 
     def has_reached_end(self, error: BaseException | None) -> bool:
-        """Return whether `error` only stops a loop that went on after the last step of the job."""
+        """Return whether `error` merely reports that the script tried to step after the job had finished."""
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
     def exits_at_end(self) -> bool:

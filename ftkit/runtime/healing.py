@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 
 class Healer:
-    """One rank's role in the heal of a quorum."""
+    """Sends or receives one rank's state when a quorum brings its outdated replicas up to date (a heal)."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class Healer:
         self._others_failed = False
         """Whether a member failed to receive the state, for example because local training changed it."""
         self.settle: Callable[[Version], bool] = lambda version: False
-        """A function that tries to reach a version from local data, and returns whether it succeeded."""
+        """A callback that tries to reach a state version without downloading it; True means success."""
         self._over = 0
         """The newest quorum that is known to have ended."""
         self._lends = threading.Lock()
@@ -80,12 +80,12 @@ class Healer:
 
     @property
     def forms_meanwhile(self) -> bool:
-        """Whether the gradients' process group is formed during a heal.
+        """Whether the process group for gradients is created during a heal instead of afterwards.
 
-        It is if the state is sent over it, or if it uses NCCL, which is slow to connect. Forming a gloo group
-        would take CPU time from the heal, for which all members wait, so it forms later while they compute.
-        This applies to planned quorums. In other quorums the group starts to form before any member knows of
-        a heal.
+        This is True if the state is sent over that group, or if the group uses NCCL, which is slow to
+        connect. Creating a gloo group would take CPU time from the heal, for which all members wait, so a
+        gloo group is created later, while the members compute. This applies only to planned quorums. In other
+        quorums, creation starts before any member knows that a heal is needed.
         """
         return (
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
@@ -233,7 +233,7 @@ class Healer:
 
     @contextmanager
     def lending(self, quorum_id: int) -> Iterator[None]:
-        """Allow `lend` to serve a copy while the body runs."""
+        """Allow `lend` to publish the script's state inside the `with` block; withdraw it on exit."""
         self._lends_in = quorum_id
         try:
             yield
@@ -243,9 +243,9 @@ class Healer:
                 self._transport.withdraw()
 
     def lend(self, quorum_id: int, save: Save) -> None:
-        """Publish a copy of what `save` returns, for members that `borrow` it.
+        """Publish a copy of the result of `save`, for joining replicas to download with `borrow`.
 
-        This runs on the training thread. An error affects only the borrowers.
+        This runs on the training thread. An error affects only the joining replicas.
         """
         assert isinstance(self._transport, HTTPTransport), "only this transport can lend"
         with self._lends:
@@ -254,12 +254,19 @@ class Healer:
             try:
                 self._transport.publish(f"{quorum_id}.inner", {"state": save()}, snapshot=True)
             except Exception as error:
-                logger.warning("a joining replica starts without the result of `state_dict`: %r", error)
+                logger.warning(
+                    "could not send the script's `state_dict` to a joining replica, which will start "
+                    "without that state: %r",
+                    error,
+                )
                 with suppress(TransportError):  # this process may be about to exit
                     self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
 
     def borrow(self, quorum_id: int, source: Record, *, limit_s: float) -> dict[str, object]:
-        """Return what a member lends in this quorum, under the key "state"; empty if its `lend` failed."""
+        """Download the state that the replica `source` has published with `lend`.
+
+        Return `{"state": ...}`, or an empty dict if `source` could not publish its state.
+        """
         name = f"{quorum_id}.inner"
         self._begin(quorum_id, name)
         try:
@@ -272,7 +279,7 @@ class Healer:
 
     @property
     def can_lend(self) -> bool:
-        """Whether the transport can serve a copy."""
+        """Whether the transport can publish a snapshot of the state, which only the HTTP transport can."""
         return isinstance(self._transport, HTTPTransport)
 
     def _use_group(self, quorum_id: int) -> None:

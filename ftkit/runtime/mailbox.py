@@ -22,9 +22,12 @@ STDERR = 2
 """The descriptor for stack dumps. `sys.stderr` may have been replaced by an object without one."""
 
 QUIET_S = 1.5
-"""The seconds of silence after which this process may have been suspended. Heartbeats come twice a second."""
+"""A gap between keeper heartbeats of this many seconds suggests that this process was suspended.
+
+Heartbeats normally arrive twice a second.
+"""
 OLD_S = 0.25
-"""The number of seconds after such a silence during which incoming messages may be stale."""
+"""The number of seconds after a gap in the heartbeats during which messages may be stale."""
 
 
 class Mailbox:
@@ -44,7 +47,7 @@ class Mailbox:
         self.fatal: BaseException | None = None
         """The error with which this rank must exit."""
         self.untold_since: float | None = None
-        """The monotonic time at which `fatal` was set, until the training thread has seen the error."""
+        """The monotonic time at which `fatal` was set; None once the training thread has seen it."""
         self.waiting = "the keeper has not joined the job yet"
         self.leave: str | None = None
         self._suspects: dict[int, tuple[tuple[str, ...], float]] = {}
@@ -142,7 +145,10 @@ class Mailbox:
         return self._suspects.get(quorum_id, ((), 0.0))
 
     def take_offer(self) -> tuple[ev.Offer | None, int]:
-        """Remove and return the pending offer, if any, with the id of the newest quorum ever offered."""
+        """Return the pending quorum offer (or None) and the highest quorum id offered so far.
+
+        The offer is removed from the mailbox.
+        """
         with self._changed:
             offer, self.offer = self.offer, None
             return offer, self.offered

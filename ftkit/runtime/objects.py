@@ -62,7 +62,10 @@ class StateObjects:
     def load(self, state: Any) -> None:
         """Load the state of each object, in the order in which the objects were added."""
         if set(state) != set(self.by_name):
-            raise ValueError(f"it has the objects {sorted(state)}, this replica has {sorted(self.by_name)}")
+            raise ValueError(
+                f"the received state has the objects {sorted(state)}, but this replica has "
+                f"{sorted(self.by_name)}"
+            )
         for name, item in self.by_name.items():
             saved = state[name]
             if isinstance(item, torch.optim.Optimizer) and isinstance(saved, dict):

@@ -73,7 +73,7 @@ def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
     """
     if needs_closure(optimizer):
         raise ConfigError(
-            f"{type(optimizer).__name__} needs a closure: its state cannot be created beforehand"
+            f"{type(optimizer).__name__} needs a closure, so its state cannot be created in advance"
         )
     groups = optimizer.param_groups
     before = [dict(group) for group in groups]
@@ -117,7 +117,8 @@ def _first_state(
             inspect.unwrap(type(optimizer).step)(optimizer)
     except Exception as e:
         raise ConfigError(
-            f"the state of {type(optimizer).__name__} could not be created on a gradient of zeros: {e}"
+            f"the state of {type(optimizer).__name__} could not be created by a trial step with "
+            f"zero gradients: {e}"
         ) from e
     finally:
         for each, entries in zip(optimizer.param_groups, before, strict=True):

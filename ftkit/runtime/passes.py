@@ -1,4 +1,4 @@
-"""Record the forward and backward passes of the running step, as the model wrappers report them.
+"""Record the forward and backward passes of the current step, as the model wrappers report them.
 
 A script may catch an exception at any point and continue with its next batch. The gradient of a batch exists
 only if its backward pass has completed.
@@ -30,14 +30,14 @@ class Replica(Protocol):
         """Average the gradients that were accumulated in this step without being averaged."""
 
     def state_dict(self) -> object:
-        """Return what the replicas have agreed on about the model, for a replica that joins."""
+        """Return the wrapper's metadata that all replicas must share, to be sent to a joining replica."""
 
     def remove(self) -> None:
         """Remove the hooks and stop averaging."""
 
 
 class Passes:
-    """The record of the running step's forward and backward passes.
+    """The record of the current step's forward and backward passes.
 
     Wrappers, optimizers and loaders report events through the methods. They may read the attributes, but only
     this class assigns them.
@@ -50,11 +50,14 @@ class Passes:
         self.watched = False
         """Whether a wrapped model reports its passes."""
         self.shares_scale = False
-        """Whether ftkit's GradScaler keeps the loss scales equal, or the user has been warned."""
+        """Whether no warning about unequal loss scales is needed.
+
+        Either ftkit's GradScaler keeps the scales equal on all replicas, or the warning was already logged.
+        """
         self._ends: list[Callable[[], None]] = []
         """The callbacks that run after the last backward pass of a step; they may run repeatedly."""
         self._drops: list[Callable[[], None]] = []
-        """The callbacks that run when the script discards gradients of the running step."""
+        """The callbacks that run when the script discards gradients of the current step."""
         self.replicas: list[Replica] = []
         self._received: tuple[int, Sequence[object]] = (0, ())
         """The value of `step` at the last heal, and the `state_dict` of each of the source's wrappers."""
@@ -102,7 +105,10 @@ class Passes:
         self._received = self.step, states
 
     def received_for(self, replica: Replica) -> object:
-        """Return the state of the peer's counterpart of a wrapper; None unless this rank has just healed."""
+        """Return the state that a peer's corresponding wrapper sent for `replica`.
+
+        Return None unless this rank has just healed.
+        """
         step, states = self._received
         index = self.replicas.index(replica)
         return states[index] if index < len(states) and self.step <= step + 1 else None
@@ -112,7 +118,7 @@ class Passes:
         self._ends.append(fn)
 
     def on_drop(self, fn: Callable[[], None]) -> None:
-        """Call `fn` when the script discards gradients that it has computed in the running step."""
+        """Call `fn` when the script discards gradients that it has computed in the current step."""
         self._drops.append(fn)
 
     def watch(self) -> None:
@@ -124,7 +130,10 @@ class Passes:
         self.shares_scale = True
 
     def begin_batch(self, *, is_last: bool, stands_in: bool) -> None:
-        """Record that a loader hands out a batch; a batch that `stands_in` has no sample that counts."""
+        """Record that a data loader has yielded a batch.
+
+        `stands_in` marks a filler batch whose samples do not count.
+        """
         self.more_follow, self.stands_in = not is_last, stands_in
 
     def begin_forward(self, *, accumulates: bool) -> None:
@@ -162,7 +171,10 @@ class Passes:
         self.by_script = num_elements
 
     def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
-        """Return whether a backward pass goes through another wrapped model that shares the parameter."""
+        """Return whether backward pass `number` reaches `parameter` through another wrapped model.
+
+        This is False if that backward pass also goes through the model of `replica`.
+        """
         return replica.came != number and any(
             other.came == number and parameter in other.parameters for other in self.replicas
         )

@@ -1,6 +1,7 @@
-"""The operations that local training's round thread runs with other replicas: join, all-reduce and vote.
+"""The operations that the background thread of LocalSGD and DiLoCo uses: join, all-reduce and vote.
 
-In local training, one manager step is one round. No manager step is open between two rounds.
+In local training, each synchronization round is one step of the manager. No such step is in progress between
+two rounds.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class Peers:
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
         self.apply_round: Callable[[], bool] = lambda: False
-        """A callback that applies a round that peers committed, or returns False if it lacks the result."""
+        """A callback that applies the last round after peers have committed it.
+
+        The callback returns False if this replica does not have the round's result.
+        """
         self._step = step
         self._rank = step.rank
         self._mailbox = quorums.mailbox
@@ -70,17 +74,21 @@ class Peers:
             self._step.stays_until = math.inf
 
     def greet(self, values: Sequence[int]) -> list[int]:
-        """Return the elementwise maximum once all replicas have the state, and mark this rank as training."""
+        """Wait until all replicas have the state, and return the elementwise maximum of `values`.
+
+        This also marks this rank as training.
+        """
         greatest = self.in_group(self.agree(values))
         self._rank.rest()
         self._step.quorums.settled()
         return greatest
 
     def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:
-        """Send the script's state from a replica that has trained (`old`) to the replicas that are `new`.
+        """Send the script's state from a replica that has trained to replicas that have just joined.
 
-        `ask` runs the script's save and load functions on the training threads, which otherwise keep
-        training. A failure only logs a warning.
+        `old` says that this replica has trained, and `new` that it has just joined. `ask` runs the script's
+        save or load function on the training thread, which otherwise keeps training. A failure only logs a
+        warning.
         """
         quorums, inner = self._step.quorums, self._inner
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
@@ -131,11 +139,11 @@ class Peers:
         return self._step.quorums.enterable() is not None
 
     def must_leave(self) -> bool:
-        """Return True if this replica must leave now, although too few would remain to form a quorum."""
+        """Return True if this replica must leave now, even if too few replicas remain for a quorum."""
         return self._rank.leaves_now(time.monotonic())
 
     def end_quorum(self, why: str) -> None:
-        """End the running quorum without counting it as a failure."""
+        """End the current quorum without counting it as a failure."""
         if self._step.quorums.fail(Aborted(why)) and self.num_ranks > 1:
             self._step.quorums.cut()  # abort the connections so that the group's other ranks notice
 
@@ -264,10 +272,10 @@ class Peers:
         raise error
 
     def settle(self, version: Version) -> bool:
-        """Apply the last round if its vote failed only on this replica, and return True on success.
+        """Apply the last round if peers committed it but the commit vote failed on this replica.
 
-        No peer can have committed the round without this replica's yes vote, so this replica has the full
-        sum.
+        Return True on success. Peers can only have committed the round after this replica voted yes, so this
+        replica already has the complete all-reduce result.
         """
         whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
         if not whole or version != self._attempted or not self.apply_round():

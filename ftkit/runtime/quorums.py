@@ -1,7 +1,7 @@
-"""Move a rank from one quorum to the next by carrying out its phases, on the thread that drives it.
+"""Move a rank from one quorum to the next: request a quorum, connect to its members, heal, or leave.
 
-The core (`Rank`) makes all decisions. This module talks to the keeper, connects to the members, heals, and
-leaves the job. It does not handle gradients or votes.
+The state machine `Rank` makes all decisions, and this module carries them out on the calling thread. This
+module does not handle gradients or commit votes.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ Members that finish together wait equally long for each other, so that all of th
 """
 
 SAVE_S = 2.0
-"""How long the survivors may take to form a quorum before they abandon the running step.
+"""How long the survivors may take to form a quorum before they abandon the current step.
 
 This is long enough after a lease has expired, and short enough not to waste the user's time. Between steps
 the survivors wait without this limit.
 """
 
 JUST_NOW_S = 0.3
-"""How recently the watchdog must have seen a long wait for it to explain a failure."""
+"""A failure is attributed to slow peers if the watchdog saw a long wait within this many seconds."""
 
 LOOK_AROUND_S = 1.0
 REPORT_WAIT_S = 10.0
@@ -68,7 +68,7 @@ REPROBE_S = 5.0
 
 
 class Quorums:
-    """The driver of one rank between steps."""
+    """Performs one rank's work between steps: joining quorums, connecting, healing and leaving."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class Quorums:
         self._timeline = timeline
         self.digest = healer.digest
         self.driving = threading.RLock()
-        """The lock of the thread that drives the rank while a step is running."""
+        """The lock that a thread must hold to advance the rank's state machine during a step."""
         self._lock = threading.Lock()
         """The lock that is held while a thread other than the driver changes the rank."""
         self.offers: dict[int, ev.Offer] = {}
@@ -105,7 +105,7 @@ class Quorums:
         self._unmet: dict[str, str] = {}
         """The rendezvous addresses of the other members of the last quorum, until its rendezvous succeeds."""
         self.quorum: Quorum | None = None
-        """The quorum of the last successful rendezvous, whose members make the running step."""
+        """The last quorum whose rendezvous succeeded. Its members take part in the current step."""
         self._form: Callable[[], None] | None = None
         """A function that forms the gradients' process group of that quorum, if that has not started yet."""
         self._reported_quorum = 0
@@ -126,7 +126,7 @@ class Quorums:
         return () if self.quorum is None else tuple(seat.replica_id for seat in self.quorum.seats)
 
     def enterable(self) -> Quorum | None:
-        """Return the quorum's planned successor, if its members are connected so that a vote can enter it."""
+        """Return the planned next quorum if this rank can switch to it at the next vote, or None."""
         following = self.rank.following
         if following is None or following.seat(self.rank.replica_id) is None:
             return following  # a member that it excludes needs no connections
@@ -137,7 +137,10 @@ class Quorums:
     def fail(
         self, error: Exception, *, quorum_id: int = 0, own: bool = False, left_out: bool = False
     ) -> bool:
-        """Record that a quorum (0: the running one) has ended, and return whether that is new information."""
+        """Record that a quorum has ended with `error`, and return True unless that was already known.
+
+        A `quorum_id` of 0 means the current quorum.
+        """
         waited = not own and time.monotonic() - self.waited_long_at < JUST_NOW_S
         with self._lock:
             news = self.rank.fail(
@@ -176,7 +179,7 @@ class Quorums:
             self.cut()
 
     def _offered(self, offer: ev.Offer) -> bool:
-        """Accept the running quorum's planned successor, and connect to its members in the background."""
+        """Accept the current quorum's planned successor, and connect to its members in the background."""
         if not self._take(offer, follows=True):
             return False
         self.record("closing")
@@ -190,14 +193,16 @@ class Quorums:
             self.mailbox.wake()
         except GroupError as error:
             logger.debug(
-                "could not connect ahead to the members of quorum %d: %s", offer.quorum.id, first_line(error)
+                "could not connect in advance to the members of the next quorum (id %d): %s",
+                offer.quorum.id,
+                first_line(error),
             )
             following = self.rank.following
             if following is offer.quorum and self.rank.must_meet(following) and self.fail(error):
                 self.cut()
 
     def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
-        """Accept a quorum if it is usable. `follows` says whether it is the running quorum's successor."""
+        """Accept a quorum if it is usable. `follows` says whether it is the current quorum's successor."""
         with self._lock:
             if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
                 return False
@@ -209,7 +214,7 @@ class Quorums:
     def advance(self, *, can_resume: Callable[[], bool] | None = None) -> None:
         """Carry out phases until a step can begin.
 
-        With `can_resume`, stop when the running step can continue or is lost, and after `SAVE_S` at the
+        With `can_resume`, stop when the current step can continue or is lost, and after `SAVE_S` at the
         latest. `can_resume` returns whether the step's gradients can be reduced again. The method raises the
         same errors as `Manager.start_step`.
         """
@@ -242,7 +247,7 @@ class Quorums:
         """Exchange status with the other ranks of the group, and return whether the quorum has ended.
 
         A quorum that has ended for one rank has ended for all. `can_salvage` says whether the gradients of
-        the running step could be reduced again in another quorum.
+        the current step could be reduced again in another quorum.
         """
         now, rank = time.monotonic(), self.rank
         try:
@@ -279,7 +284,7 @@ class Quorums:
     # -- the phases --------------------------------------------------------------------------------------
 
     def _ask(self, until: float | None) -> None:
-        """Request a quorum and wait for an offer. Abandon the running step at the time `until`."""
+        """Request a quorum and wait for an offer. Abandon the current step at the time `until`."""
         rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
         self.connections.allow_meeting()
         if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
@@ -331,7 +336,7 @@ class Quorums:
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
-        """Wait for peers in the body. If the wait fails, abort the quorum."""
+        """Wrap a block that waits for peers, and abort the quorum if that wait fails."""
         self.blocked_since = time.monotonic()
         quorum = self.rank.quorum
         try:
@@ -442,7 +447,10 @@ class Quorums:
             )
 
     def settled(self) -> bool:
-        """Report once per quorum that all its members have the same version; return whether it was new."""
+        """Tell the keeper, once per quorum, that all members have the same state version.
+
+        Return True if this call sent the report.
+        """
         quorum = self.quorum
         if quorum is None or self._reported_quorum == quorum.id:
             return False
@@ -486,9 +494,10 @@ class Quorums:
         self._timeline.record(kind, 0 if quorum is None else quorum.id, self.rank.version.step, **detail)
 
     def fence(self) -> str | None:
-        """Return why this member must not commit, or None.
+        """Return the reason why this replica must not commit a step, or None if it may commit.
 
-        Without contact to etcd it may be replaced (I3).
+        A replica that has had no contact with etcd for longer than `outage_grace` may have been replaced
+        (I3).
         """
         silence = self.mailbox.silence_s()
         if silence <= self.settings.outage_grace:

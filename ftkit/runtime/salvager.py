@@ -25,7 +25,7 @@ class Salvager:
     """The thread that moves a rank to a new quorum while the training thread is in the middle of a step."""
 
     def __init__(self, quorums: Quorums, collectives: Collectives, may_salvage: Callable[[], bool]) -> None:
-        """Start the thread. `may_salvage` returns True if the running step's all-reduce can be redone."""
+        """Start the thread. `may_salvage` returns True if the current step's all-reduce can be redone."""
         self._quorums = quorums
         self._collectives = collectives
         self._may_salvage = may_salvage

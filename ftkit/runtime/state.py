@@ -111,7 +111,10 @@ class StateRegistry:
         return state
 
     def _look_for_schedules(self, state: object) -> None:
-        """Warn if a scheduler is missing from the state: a joiner would restart its schedule."""
+        """Warn if a learning rate scheduler is in use but is missing from `state`.
+
+        A joining replica would otherwise restart the schedule.
+        """
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         if any("initial_lr" in group for group in groups) and not _has_key(state, _PLACES):
             logger.warning(
@@ -121,7 +124,7 @@ class StateRegistry:
             )
 
     def is_rebuild(self, state: object) -> bool:
-        """Return whether a received state has other modules, parameters or parameter groups."""
+        """Return whether a received state differs in its modules, parameters or parameter groups."""
         restoration = self._restoration(state)
         return restoration is not None and restoration.is_rebuild()
 
@@ -164,7 +167,10 @@ class StateRegistry:
         self.received = True
 
     def _detached(self, state: Mapping[str, object]) -> dict[str, object]:
-        """Copy what was received into a model's memory, because a rebuild may rename its tensors."""
+        """Return `state` with clones of the tensors that share memory with a model.
+
+        Restoring the model's structure may move the model's tensors to other names.
+        """
         tensors = (t for model in self._models.values() for t in (*model.parameters(), *model.buffers()))
         live = {tensor.untyped_storage().data_ptr() for tensor in tensors if is_plain(tensor)}
 
@@ -175,11 +181,12 @@ class StateRegistry:
         return {name: _mapped(part, detach) for name, part in state.items()}
 
     def _let_script_rebuild(self, state: Mapping[str, object]) -> None:
-        """Give `load_state_dict` the first chance to change the structure.
+        """Call the script's `load_state_dict` before restoring the structure, and ignore errors.
 
-        A script may do that itself, and must do so for what cannot be rebuilt from a description. It would
-        apply its change a second time if ftkit had restored the structure before. Other scripts fail here.
-        The callbacks get copies of the containers, because they may remove what they have read.
+        A script may change the model's structure itself while loading, and must do so for anything that ftkit
+        cannot rebuild. If ftkit restored the structure first, such a script would apply its change twice. For
+        other scripts this call is expected to fail. The callbacks get copies of the containers, because they
+        may remove entries.
         """
         with self._calling():
             for name in sorted(self._parts):
@@ -327,7 +334,10 @@ def can_be_sent(part: object) -> bool:
 
 
 def reshard(model: torch.nn.Module) -> None:
-    """Free the weights that FSDP2 has gathered. The next forward pass would otherwise miss a heal."""
+    """Free the unsharded weights that FSDP2 has gathered.
+
+    Otherwise the next forward pass would use these stale weights instead of the ones received from a peer.
+    """
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is None:  # nothing is sharded, and the import would be slow
         return

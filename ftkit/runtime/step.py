@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class TrainingStep:
-    """The training thread's side of the protocol."""
+    """Runs one rank's steps on the training thread: average gradients, vote, then commit or repeat."""
 
     def __init__(self, quorums: Quorums) -> None:
         self.quorums = quorums
@@ -45,11 +45,11 @@ class TrainingStep:
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
         self.begun_by: tuple[str, ...] = ()
-        """The members that began the running step, or the last step if none is running."""
+        """The members that began the current step, or the last step if none is running."""
         self._begun_in = 0
         """The id of the quorum in which that step began."""
         self.cuts_differ = False
-        """Whether the groups that began the running step shard the model differently."""
+        """Whether the groups that began the current step shard the model differently."""
         self.passes = Passes()
         self.batch_check = BatchCheck()
         self.signalled = ""
@@ -64,7 +64,10 @@ class TrainingStep:
         """The number of batches in the committed steps, counting one per replica and step."""
         self._computing = False
         self._bound = False
-        """Whether the step depends on a value from its current members, so that it cannot be salvaged."""
+        """Whether the step has used a value computed over all of its members.
+
+        Such a step must be repeated if a member dies.
+        """
         self._num_questions = 0
         """The number of `_ask_those_left` calls since the last step began."""
         self._is_behind = False
@@ -86,13 +89,13 @@ class TrainingStep:
     # -- callable from other threads ---------------------------------------------------------------
 
     def fail(self, error: Exception, *, quorum_id: int = 0) -> None:
-        """Report that a collective has failed in the quorum `quorum_id` (0: the running one)."""
+        """Report that a collective has failed in the quorum `quorum_id` (0: the current one)."""
         self.quorums.fail(error, quorum_id=quorum_id)
         if self._computing:
             self._salvager.wake()
 
     def abort(self, quorum_id: int, why: str, *, left_out: bool = False) -> None:
-        """End the quorum `quorum_id` (0 means the running one) and abort the work in flight.
+        """End the quorum `quorum_id` (0 means the current one) and abort the work in flight.
 
         `left_out` means that the peers have continued without this member.
         """
@@ -183,7 +186,7 @@ class TrainingStep:
             raise
 
     def _tell(self) -> None:
-        """Record that the exception reaches the script, so that the process need not be killed."""
+        """Record that a fatal error is reaching the script, so the watchdog need not kill the process."""
         if not self.by_rounds:  # In local training, it has yet to reach the training thread.
             self.told()
 
@@ -217,7 +220,7 @@ class TrainingStep:
         return self._begun_in != before
 
     def num_replicas(self) -> int:
-        """Return how many replica groups take part in the running step."""
+        """Return how many replica groups take part in the current step."""
         return 0 if self.quorums.quorum is None else len(self.quorums.quorum.seats)
 
     def num_contributors(self) -> int:
@@ -263,7 +266,7 @@ class TrainingStep:
 
     @property
     def _owes_heal(self) -> bool:
-        """Whether a lost step has ended in a quorum whose members answer nothing until they are healed."""
+        """Whether this rank's new quorum must compare or transfer state before other collectives."""
         return self.rank.phase in (Phase.COMPARING, Phase.HEALING)
 
     def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
@@ -330,7 +333,9 @@ class TrainingStep:
         if totals is None:
             if not self.started:
                 logger.warning(
-                    "the peers are not averaging %s now, so the result is this replica's own", names
+                    "could not average the metrics %s, because the other replicas are not averaging them "
+                    "now; the result is this replica's own values",
+                    names,
                 )
             return dict(metrics)
         if is_between_steps:

@@ -20,7 +20,7 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     `kind` is one of:
 
     * `closing`: the next quorum is known.
-    * `abort`: the running quorum has ended.
+    * `abort`: the current quorum has ended.
     * `aborted`: no collective is in flight any more.
     * `want`: this replica has sent a join request.
     * `epoch`: a new quorum includes this replica.

@@ -1,4 +1,4 @@
-"""Determine after which votes a replica may join a loop in which several optimizers take turns, as in a GAN.
+"""Determine at which steps a replica may join a loop that alternates between optimizers, as in a GAN.
 
 A joining replica starts at the top of the loop, with the first optimizer. If its peers continued with the
 second optimizer, the replicas would average the gradients of different parameters.
@@ -9,13 +9,20 @@ from __future__ import annotations
 from weakref import WeakSet
 
 PATIENCE = 100
-"""After this many votes a replica may join anyway, because the script may never return to the top."""
-ALONE = 20
-"""The same limit while only one optimizer has stepped; a script may train two models in succession."""
-RECENT = 64
-"""A step does not count as the end of a round if the round continued after it within this many votes.
+"""The maximum number of optimizer steps for which a joining replica waits for the top of the loop.
 
-Some scripts add an extra step to only some of their rounds.
+The script may never return to its first optimizer.
+"""
+ALONE = 20
+"""The limit that replaces `PATIENCE` while only one optimizer has stepped.
+
+It is lower because a script may train two models one after the other.
+"""
+RECENT = 64
+"""The number of recent optimizer steps that are considered when predicting the end of a loop iteration.
+
+A position in the loop does not count as the end if the iteration continued past it within this many steps.
+Some scripts add an extra step to only some iterations.
 """
 
 
@@ -33,9 +40,9 @@ class Turns:
         self._place = (0, 0)
         """The id of the optimizer that is stepping, and the number of its consecutive steps."""
         self._ends: dict[tuple[int, int], bool] = {}
-        """For each place, whether the first optimizer stepped next the last time that it occurred."""
+        """For each loop position, whether a new iteration began after its last occurrence."""
         self._goes_on: dict[tuple[int, int], int] = {}
-        """For each place, the number of the last vote with which the round continued after it."""
+        """For each loop position, the last vote at which the iteration continued past that position."""
         self._num_votes = self._waits = 0
 
     @property
@@ -50,11 +57,11 @@ class Turns:
             self.following = 0
 
     def restart(self) -> None:
-        """Record that a framework has abandoned the round, so the next step is at the top of the loop."""
+        """Record that a framework has abandoned the loop iteration, so the next step begins a new one."""
         self.following, self._waits, self._place = 0, 0, (0, 0)
 
     def take(self, optimizer: object) -> None:
-        """Record that the current vote is on a step of this optimizer."""
+        """Record that `optimizer` is stepping now, and predict whether a new loop iteration follows."""
         if len(self.optimizers) < 2:
             return
         number, (before, times) = id(optimizer), self._place

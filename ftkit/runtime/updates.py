@@ -1,8 +1,9 @@
-"""Let all optimizers that one backward pass feeds share one step and one vote.
+"""Let all optimizers that get gradients from the same backward pass share one step and one commit vote.
 
-The first `step()` call votes. Another optimizer shares that vote if its `step()` is called before the next
-step begins, which means that there are no new gradients. Each optimizer applies its own update when the
-script calls it. Peers receive state only at the beginning of a step, so they never see half an update.
+The first `optimizer.step()` call runs the vote. Another optimizer reuses the result if its `step()` is called
+before the next training step begins, which means that there are no new gradients. Each optimizer applies its
+own update when the script calls it. Peers receive state only at the beginning of a step, so they never see a
+partial update.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Voter(Protocol):
     """The part of `ftkit.Manager` that this module uses."""
 
     def should_commit(self) -> bool:
-        """Vote on the running step."""
+        """Vote on the current step."""
 
     def finish_step(self, error: BaseException | None = None) -> None:
         """Record that the update was applied, or that it failed."""
@@ -52,13 +53,16 @@ class StepRecord(Protocol):
 
 
 class Updates:
-    """The last vote that an optimizer has cast, and the optimizers that have used it."""
+    """Tracks the result of the last commit vote, and which optimizers have stepped with that result."""
 
     def __init__(self, passes: StepRecord) -> None:
         self._passes = passes
         self._wrappers: list[weakref.ref[Wrapper]] = []
         self._shares: weakref.WeakKeyDictionary[Wrapper, bool] = weakref.WeakKeyDictionary()
-        """Whether an optimizer has ever shared a vote. It has no entry until the script has shown that."""
+        """For each optimizer, whether it has ever reused another optimizer's commit vote.
+
+        An optimizer has no entry until its behavior has been observed.
+        """
         self._is_open = False
         self.last_voted_in: int | None = None
         """The number of the step, as `Passes` counts it, that the last vote has ended."""
@@ -141,7 +145,10 @@ class Updates:
             voter.finish_step(error)
 
     def _is_fed(self, wrapper: Wrapper) -> bool:
-        """Return whether an optimizer has gradients and is not known to have steps of its own."""
+        """Return whether an optimizer is expected to reuse the last commit vote.
+
+        That is the case if the optimizer has gradients and is not known to run its own votes.
+        """
         shares = self._shares.get(wrapper)
         if shares is False or (shares and not self.committed):  # A lost step may have left no gradients.
             return shares

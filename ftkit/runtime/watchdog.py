@@ -28,7 +28,10 @@ PARTED_S = 0.3
 """The seconds that a wait must last before the watchdog checks for replicas in different collectives."""
 
 BLOCKED_S = 0.5
-"""The seconds that a wait must last to excuse a lack of progress. A salvage causes shorter waits."""
+"""The seconds after which a rank that waits for peers is reported as blocked rather than hung.
+
+Redoing an all-reduce after a peer's death causes shorter waits.
+"""
 
 LAST_WORD_S = 1.2
 """The seconds that the training thread gets to notice that its replica group has failed."""
@@ -94,10 +97,10 @@ class Watchdog:
             os._exit(1)
 
     def _let_go_on(self) -> None:
-        """Leave if local training has finished here, and peers continue or the quorum has ended.
+        """Leave the job if local training has finished here, once peers continue or the quorum ends.
 
-        While no peer continues, as when all replicas have finished, this group stays in the job. Otherwise a
-        replica that restarts now would train again from the beginning.
+        While no peer continues, as when all replicas have finished, this replica group stays in the job.
+        Otherwise a replica that restarts now would train again from the beginning.
         """
         step, quorums = self._step, self._step.quorums
         if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):

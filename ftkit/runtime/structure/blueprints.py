@@ -51,7 +51,10 @@ def package_of(kind: str) -> str:
 
 
 def blueprint_of(module: nn.Module) -> Blueprint:
-    """Return the ordinary attributes of a module, and under "problem" why it cannot be rebuilt from them."""
+    """Return the plain Python attributes of a module.
+
+    If the module cannot be rebuilt from these attributes, the key "problem" holds the reason.
+    """
     found: Blueprint = {"values": {}, "enums": {}, "functions": {}, "problem": ""}
     hooks = (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
     if module._backward_hooks or module._backward_pre_hooks or not all(map(describe_hook, hooks)):

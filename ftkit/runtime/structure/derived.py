@@ -1,7 +1,8 @@
-"""Find, add and remove the ways in which torch derives a module's tensor from other tensors.
+"""Find, add and remove reparametrizations, with which torch computes a module's tensor from other tensors.
 
 These are pruning, parametrizations, and the older hooks of `weight_norm` and `spectral_norm`. The functions
-here only install the mechanism. The caller then corrects the shapes of the tensors, and a heal their values.
+here only install the mechanism. The caller then corrects the tensors' shapes, and the state transfer fills in
+their values.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ def recompute(module: nn.Module) -> None:
 
 
 def underived_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
-    """Return a module's own parameters under the names and with the shapes that they had before."""
+    """Return a module's direct parameters as they were named and shaped before reparametrization."""
     found: dict[str, torch.Tensor] = {n: p for n, p in module._parameters.items() if p is not None}
     for name, chain in parametrizations_of(module).items():
         if originals := list(underived_parameters(chain).values()):

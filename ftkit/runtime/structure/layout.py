@@ -1,4 +1,7 @@
-"""List the parameters of a model in a form that training does not change, for the admission of a replica."""
+"""List a model's parameters in a form that training does not change.
+
+The list is used to check that a joining replica has the same model as its peers.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ from ftkit.runtime.structure.specs import (
 
 
 class Restoration:
-    """One received description, and its application to this replica."""
+    """Applies a peer's description of its model and optimizer structure to this replica."""
 
     def __init__(
         self, state: Any, models: Mapping[str, Declared], optimizers: Sequence[torch.optim.Optimizer]
@@ -265,9 +265,9 @@ class Restoration:
 
 
 def _is_split_further(optimizer: torch.optim.Optimizer, spec: OptimizerSpec) -> bool:
-    """Return whether an optimizer has more groups than the source's, although the source has lost nothing.
+    """Return whether `optimizer` has more parameter groups than the peer's, but no more parameters.
 
-    That means another script, whose state the load should refuse.
+    The two replicas then run different scripts, and loading the state should fail.
     """
     own = [group["params"] for group in optimizer.param_groups]
     return len(own) > len(spec.groups) and sum(map(len, own)) <= sum(map(len, spec.groups))
@@ -311,7 +311,10 @@ def _same(one: Iterable[object], other: Iterable[object]) -> bool:
 
 
 def _assign(table: Any, wanted: Mapping[str, object]) -> None:
-    """Make one of a module's tables equal to `wanted`, also in its order, which decides the buckets."""
+    """Make a module's dict of parameters, buffers or children equal to `wanted`, including the order.
+
+    The order determines the gradient buckets.
+    """
     if list(table.keys()) != list(wanted):
         table.clear()
     present = dict(table.items())
