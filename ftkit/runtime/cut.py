@@ -1,7 +1,7 @@
-"""Describe this group's sharding layout, so that groups with other layouts can share a job with it.
+"""Describe a replica group's sharding layout, so that groups with different layouts can train together.
 
-Such groups must have the same unsharded model, and an optimizer whose update of an element does not depend on
-the shard that holds it.
+Such groups must have the same unsharded model, and an optimizer that updates each element in the same way
+regardless of which shard holds the element.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from transport.state.tensors import DistSpec, dist_spec
 
 _ELEMENTWISE = {"Adadelta", "Adagrad", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Rprop"}
 _ELEMENTWISE_IN_FLOAT32 = {"ASGD", "RMSprop", "SGD"}
-"""In 16-bit dtypes, these round differently in vectorized code than in the scalar remainder loop."""
+"""The optimizers whose result is independent of the sharding layout only in float32 and float64.
+
+In 16-bit dtypes, their vectorized code rounds differently from their scalar remainder loop.
+"""
 
 
 def _dist(parameter: torch.Tensor) -> DistSpec | None:

@@ -21,7 +21,7 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 """The integer type for each element size. Elements of other sizes are summed byte by byte."""
 
 _HALVES = {**_INTEGERS, 8: torch.int32}
-"""Integer types that are narrow enough that no bit is lost modulo `WRAP`."""
+"""The integer type for each element size, at most 32 bits wide so that sums lose no bit modulo `WRAP`."""
 
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
@@ -133,7 +133,10 @@ def _plain(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
 
 
 def _flat(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the elements in row-major order with stride 1, which `contiguous` skips for one element."""
+    """Return the tensor flattened with stride 1.
+
+    `contiguous` alone does not guarantee that stride for a tensor with one element.
+    """
     return tensor.contiguous().as_strided((tensor.numel(),), (1,))
 
 

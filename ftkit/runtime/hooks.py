@@ -20,7 +20,7 @@ class Hooks:
         """Each callback, and whether it takes the step."""
 
     def add(self, fn: Hook) -> None:
-        """Register `fn`; it receives the step if it has a positional parameter without a default."""
+        """Register `fn`, which is passed the step number if it has a required positional parameter."""
         parameters: Iterable[inspect.Parameter] = ()
         with suppress(ValueError):  # Some builtins have no signature.
             parameters = inspect.signature(fn).parameters.values()

@@ -50,11 +50,11 @@ def _is_from_torch(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def prepare_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
-    """Create the initial state of an optimizer that has none, if its initial state is known.
+    """Create the initial state of an optimizer that has none yet, if that can be done safely.
 
-    That is the case for the optimizers in `torch.optim`. Any other optimizer is left alone, and a joining
-    replica receives its state in new tensors. The exception is an optimizer of sharded parameters, because a
-    rank needs a tensor that tells it which shard to receive.
+    This is done for the optimizers in `torch.optim`. Other optimizers are left unchanged, and a joining
+    replica receives their state in new tensors. The exception is an optimizer of sharded parameters: its
+    state is always created, because a rank needs an existing tensor to know which shard to receive.
     """
     for member in members_of(optimizer):
         if member.state:
@@ -65,11 +65,12 @@ def prepare_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
 
 
 def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
-    """Create the initial state of every parameter that has none.
+    """Create the initial optimizer state for every parameter that has none.
 
-    Parameters, gradients, learning rates, hooks and existing state do not change. A copy of one parameter at
-    a time makes a step with a zero gradient, so the extra memory peaks at twice the largest parameter. SGD
-    with `dampening` is skipped, because it treats a missing momentum differently from a zero one.
+    Parameters, gradients, learning rates, hooks and existing state do not change. The optimizer steps a copy
+    of one parameter at a time with a zero gradient, so the extra memory peaks at twice the size of the
+    largest parameter. SGD with `dampening` is skipped, because it treats a missing momentum buffer
+    differently from a zero buffer.
     """
     if needs_closure(optimizer):
         raise ConfigError(

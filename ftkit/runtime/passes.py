@@ -39,8 +39,8 @@ class Replica(Protocol):
 class Passes:
     """The record of the current step's forward and backward passes.
 
-    Wrappers, optimizers and loaders report events through the methods. They may read the attributes, but only
-    this class assigns them.
+    Model wrappers, optimizers and data loaders report events by calling the methods. They may read the
+    attributes, but only this class assigns them.
     """
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class Passes:
         """The callbacks that run when the script discards gradients of the current step."""
         self.replicas: list[Replica] = []
         self._received: tuple[int, Sequence[object]] = (0, ())
-        """The value of `step` at the last heal, and the `state_dict` of each of the source's wrappers."""
+        """The value of `step` at the last heal, and the wrapper states that were received in that heal."""
         self.turns = Turns()
         self.updates = Updates(self)
         self.begin()
@@ -101,7 +101,7 @@ class Passes:
         self.on_end(end)
 
     def receive(self, states: Sequence[object]) -> None:
-        """Keep the states of a peer's wrappers, also for models that are wrapped only after the heal."""
+        """Store the model wrapper states received from a peer, even for models that are wrapped later."""
         self._received = self.step, states
 
     def received_for(self, replica: Replica) -> object:
@@ -114,7 +114,7 @@ class Passes:
         return states[index] if index < len(states) and self.step <= step + 1 else None
 
     def on_end(self, fn: Callable[[], None]) -> None:
-        """Call `fn` when no further backward pass follows in a step, possibly more than once."""
+        """Register `fn` to run after the last backward pass of each step, possibly more than once."""
         self._ends.append(fn)
 
     def on_drop(self, fn: Callable[[], None]) -> None:

@@ -12,7 +12,10 @@ from ftkit.keeper.progress import ProgressWriter, RankProgress, StepPhase
 
 
 class ProgressReporter:
-    """A writer of one rank's progress, inactive before `open` and if the keeper is on another host."""
+    """Writes one rank's progress to shared memory for the keeper process.
+
+    Nothing is written before `open` is called, or if the keeper runs on another host.
+    """
 
     def __init__(self) -> None:
         """Create a reporter that does not write yet."""
@@ -45,7 +48,7 @@ class ProgressReporter:
             self._go_on()
 
     def pending(self, num: int, *, blocked: bool = False) -> None:
-        """Record the number of collectives that wait for peers, and whether one has done so for a while."""
+        """Record how many collectives are waiting for peers; `blocked` means that one has waited long."""
         self._now.pending, self._now.blocked = num, blocked
         self._write()
 

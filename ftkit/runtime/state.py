@@ -37,13 +37,13 @@ _STRUCTURE = "ftkit structure"
 """The key under which the state describes the structure of the declared models and optimizers."""
 
 _PLACES = {"last_epoch", "base_values"}
-"""Keys that identify the state of a learning rate scheduler of torch or timm."""
+"""The keys that identify a state dict as that of a torch or timm learning rate scheduler."""
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
 """The errors that callbacks raise when a state does not fit. torch's modules raise a RuntimeError."""
 
 
 class StateRegistry:
-    """The named parts of the state that all replicas share."""
+    """The named parts of the training state that all replicas share, with their load and save callbacks."""
 
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Load, Save]] = {}
@@ -70,7 +70,7 @@ class StateRegistry:
         self.in_callback = False
         """Whether one of the script's callbacks is saving or loading a part."""
         self.received = False
-        """Whether a peer's state was loaded, and the script's hooks have not been called yet."""
+        """Whether a peer's state was loaded and the script's heal hooks have yet to be called."""
         self.beside_training = False
         """Whether state is saved and loaded on a background thread, while training uses the models."""
 
@@ -145,7 +145,7 @@ class StateRegistry:
         if not isinstance(state, Mapping) or set(state) - {_STRUCTURE} != set(self._parts):
             have = sorted(set(state) - {_STRUCTURE}) if isinstance(state, Mapping) else type(state).__name__
             raise JobMismatch(
-                f"the received state has the parts {have}, this trainer has {sorted(self._parts)}: "
+                f"the received state has the parts {have}, but this trainer has {sorted(self._parts)}; "
                 "all replicas must register the same parts"
             )
         if self.is_rebuild(state) if is_rebuild is None else is_rebuild:
@@ -194,7 +194,10 @@ class StateRegistry:
                     self._parts[name][0](_mapped(state[name], lambda tensor: tensor))
                 except Exception as error:
                     logger.debug(
-                        "the part %r does not load before the structure is restored: %r", name, error
+                        "could not load the state part %r yet; retrying after the model structure is "
+                        "restored: %r",
+                        name,
+                        error,
                     )
 
     @contextmanager
@@ -208,10 +211,10 @@ class StateRegistry:
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
     ) -> None:
-        """Declare a model, so that a different model is refused and a heal restores its structure.
+        """Register a model, so that its structure is checked on joining and restored by a heal.
 
-        `any_cut` says whether each group may use its own sharding layout. `sent` describes how the gradients
-        are sent.
+        A replica with a different model is refused. `any_cut` says whether each replica group may use its own
+        sharding layout. `sent` describes how the gradients are sent.
         """
         if sent:
             self._ways.append(f"sent {sent}")

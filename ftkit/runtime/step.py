@@ -45,11 +45,11 @@ class TrainingStep:
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
         self.begun_by: tuple[str, ...] = ()
-        """The members that began the current step, or the last step if none is running."""
+        """The ids of the replicas at the start of the current step, or of the last step between steps."""
         self._begun_in = 0
         """The id of the quorum in which that step began."""
         self.cuts_differ = False
-        """Whether the groups that began the current step shard the model differently."""
+        """Whether the replica groups in the current step use different sharding layouts."""
         self.passes = Passes()
         self.batch_check = BatchCheck()
         self.signalled = ""
@@ -71,7 +71,10 @@ class TrainingStep:
         self._num_questions = 0
         """The number of `_ask_those_left` calls since the last step began."""
         self._is_behind = False
-        """Whether the peers have begun the next step; they do not answer until this rank begins it too."""
+        """Whether the peers have already begun the next step.
+
+        They then take part in no collective until this rank begins that step too.
+        """
         self._weight: float | None = None
         """The factor of this member's contribution to the averages, if the members have weights."""
         self.collectives = Collectives(self._launch, self.fail, self._gate)
@@ -137,7 +140,7 @@ class TrainingStep:
         return collectives.opened
 
     def leave(self, why: str) -> None:
-        """Leave the job at an operator's request, after any pending handover."""
+        """Leave the job at an operator's request, once this replica has sent any pending updates."""
         if time.monotonic() < self.stays_until:
             self.signalled = self.signalled or why
             self._mailbox.wake()
@@ -145,7 +148,10 @@ class TrainingStep:
             self.quorums.leave(why)
 
     def report_error(self, error: Exception, *, at_once: bool = False) -> None:
-        """Fail the step because of a local error; peers learn of it `at_once`, or else from the vote."""
+        """Fail the step because of a local error.
+
+        Peers learn of the failure immediately if `at_once` is set, and otherwise from the commit vote.
+        """
         self._salvager.wait_idle()
         if self.started and self.collectives.failed:  # The step is lost, and a new quorum is in place.
             return
@@ -245,10 +251,11 @@ class TrainingStep:
         return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts, is_bucket=call.held)
 
     def ask(self, question: Callable[[BallotBox], T], *, binds: bool = False) -> T | None:
-        """Run a small collective that all members call at the same point; return None if the step is lost.
+        """Run a small collective that all members call at the same point; return None if the step failed.
 
-        If the answer `binds`, the members compute with it, so the step cannot be salvaged when one of them
-        dies. Between steps, the members are those of the last step, even if other replicas are about to join.
+        `binds` means that the members use the result in their computation, so the step must be repeated if a
+        member dies. Between steps, the members are those of the last step, even if other replicas are about
+        to join.
         """
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.

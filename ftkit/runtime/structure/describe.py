@@ -24,7 +24,7 @@ from transport.state.dtypes import NAMES
 
 
 class Declared:
-    """A model, and the structure that it had when it was declared. A fresh joiner has that structure."""
+    """A registered model and its structure at registration, which a newly started replica also has."""
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model

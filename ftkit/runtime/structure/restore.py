@@ -206,7 +206,10 @@ class Restoration:
         return present if _fits(present, spec) else self._converted(path, spec, present)
 
     def _converted(self, path: str, spec: TensorSpec, present: torch.Tensor) -> torch.Tensor:
-        """Return a tensor that fits. If only the dtype differs, keep the values: they may not be sent."""
+        """Return a tensor with the shape and dtype of `spec`, to replace `present`.
+
+        If only the dtype differs, the values are kept, because the peer might not send them.
+        """
         new = self._zeros(path, spec, present)
         return new.copy_(present.detach()) if new.shape == present.shape else new
 

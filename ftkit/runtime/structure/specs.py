@@ -34,12 +34,12 @@ class ModuleSpec(msgspec.Struct, omit_defaults=True):
     kind: str
     """The qualified name of its class."""
     origin: str | None = None
-    """Its path when the model was declared; None if it was created later."""
+    """The module's path when the model was registered, or None if the module was created later."""
     training: bool = True
     children: dict[str, int | None] = {}
     """Indices into the list of the model's modules."""
     removed: list[str] = []
-    """The children that it had when the model was declared, and no longer has."""
+    """The names of the children that were removed from the module after the model was registered."""
     parameters: dict[str, int | None] = {}
     """Indices into `Structure.parameters`."""
     buffers: dict[str, TensorSpec | None] = {}
