@@ -99,12 +99,14 @@ def run(args: argparse.Namespace) -> int:
 
     if args.keep < 1:
         raise ConfigError(
-            f"--keep must be at least 1: only the members hold the training state, got {args.keep}"
+            f"--keep must be at least 1, got {args.keep}; the training state is lost if no member survives"
         )
     chosen = args.faults or FROM_OUTSIDE
     for kind in chosen:
         if kind in TABLE and kind not in FROM_OUTSIDE:
-            raise ConfigError(f"{kind} needs a job that is started for it: scripts/chaos.py --faults {kind}")
+            raise ConfigError(
+                f"{kind} needs a job that is started for it; run scripts/chaos.py --faults {kind}"
+            )
     settings = settle(args)
     with open_etcd(settings) as etcd:
         roster = look(etcd, settings.job)

@@ -91,7 +91,7 @@ def torch_findings() -> list[Finding]:
     if probe.returncode != 0 or not lines:
         last = probe.stderr.strip().splitlines()[-1:] or ["no output"]
         text = f"importing torch exited with code {probe.returncode}: {last[0]}"
-        return [fail("torch", text, "install a torch that fits this machine")]
+        return [fail("torch", text, "install a build of torch that suits this machine")]
     return list(judge_torch(json.loads(lines[-1])))
 
 
@@ -141,7 +141,7 @@ def address(bind: str, advertise: str, timeout_s: float = 3.0) -> Finding:
         try:
             socket.create_connection((advertise, listener.getsockname()[1]), timeout=timeout_s).close()
         except OSError as error:
-            text = f"listening on {bind} works, but it cannot be reached at {advertise}: {error}"
+            text = f"listening on {bind} works, but the socket cannot be reached at {advertise}: {error}"
             return fail(
                 name, text, "set --advertise (FTKIT_ADVERTISE) to an address that the other members can reach"
             )
@@ -157,7 +157,8 @@ def shared_memory(path: Path) -> Finding:
         return warn("shm", f"there is no {path}", "data loader workers need it: mount a tmpfs there")
     text = f"{path} has {size(usage.total)}, {size(usage.free)} of it free"
     advice = (
-        "data loader workers die with a bus error when it is full: docker run --shm-size=8g, or --ipc=host"
+        "data loader workers die with a bus error when shared memory is full; use docker run --shm-size=8g, "
+        "or --ipc=host"
     )
     if usage.free < LEAST_SHM // 16:
         return fail("shm", text, advice)

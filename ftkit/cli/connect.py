@@ -32,13 +32,13 @@ def settle(args: argparse.Namespace) -> Settings:
     settings = Settings.from_arguments(args, group_rank=0, group_world_size=1)
     if settings.embedded:
         raise ConfigError(
-            "`embedded` is only valid for `ftkit launch`, which prints the address of its etcd: give its URL"
+            "`embedded` is only valid for `ftkit launch`; pass the etcd URL that `ftkit launch` printed"
         )
     return settings
 
 
 def names_etcd(args: argparse.Namespace) -> bool:
-    """Return True if a flag or variable specifies an etcd. Otherwise `ftkit launch` starts its own."""
+    """Return True if a flag or an environment variable specifies which etcd to use."""
     return bool(args.etcd) or is_set("etcd")
 
 

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 _LOOK_AGAIN_S = 0.1
 _FEW = 10
-"""The number of other groups checked for concurrent requests. More are unlikely to be drained at once."""
+"""The maximum number of other groups to check for a concurrent drain or evict request."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -84,7 +84,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _until(look: Callable[[], T | None], wait_s: float) -> T | None:
-    """Poll `look` and return its first result, or None after `wait_s`. Tolerate etcd outages until then."""
+    """Call `look` until it returns something other than None, and return that value.
+
+    Return None after `wait_s` seconds. EtcdUnavailable is ignored until then, and raised afterwards.
+    """
     deadline = time.monotonic() + wait_s
     while True:
         is_over = time.monotonic() >= deadline
@@ -119,7 +122,10 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
 
 
 def _others(job: Job, name: str) -> list[str] | None:
-    """Return the other groups that hold the state and are not leaving; None if only this group holds it."""
+    """Return the groups other than `name` that hold the training state and are not leaving.
+
+    Return None if there are none and `name` holds the state, which would then be lost if `name` left.
+    """
     holders = [] if job.finished is not None else holders_of_state(job)
     leaving = {r for r, ticket in job.tickets.items() if ticket.leaving}
     leaving |= {control.replica_id for control in job.control.values()}
@@ -128,7 +134,10 @@ def _others(job: Job, name: str) -> list[str] | None:
 
 
 def holders_of_state(job: Job) -> list[str]:
-    """Return the live quorum members that entered with the newest state or have committed a step since."""
+    """Return the live quorum members that hold the newest training state.
+
+    These members either joined the quorum with that state or have committed a step in the quorum.
+    """
     if job.quorum is None:
         return []
     newest, holders = job.quorum.newest(), []
@@ -141,9 +150,9 @@ def holders_of_state(job: Job) -> list[str]:
 
 
 def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> str:
-    """Write the request if the replica group is live, and return the incarnation that it addresses.
+    """Write a drain or evict request to etcd, and return the ID of the group's current run (incarnation).
 
-    The write fails if one of `others` is asked to leave concurrently.
+    Raise FtkitError if the replica group is not live, or if one of `others` is asked to leave concurrently.
     """
     from ftkit.etcd.client import Put, Unchanged
 
@@ -199,7 +208,7 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
     if outcome is None:
         raise FtkitError(
             f"{name} did not acknowledge the {what} request within {wait_s:g} s. The request is withdrawn. "
-            "Its keeper may be cut off from etcd (see ftkit status); or increase --timeout"
+            "The group's keeper may be cut off from etcd; check ftkit status, or increase --timeout"
         )
     if args.wait or args.wait_back:
         outcome = _until(left, wait_s)

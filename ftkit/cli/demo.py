@@ -46,7 +46,7 @@ exit code: 0 if all checks passed, 1 otherwise.
 
 _BATCH = 8
 _STEP_S = 0.08
-"""The step time in seconds. It leaves enough CPU for a restarting group when three groups share two cores."""
+"""The seconds per training step, chosen so that three groups on two cores leave CPU time for a restart."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

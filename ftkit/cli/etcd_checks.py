@@ -33,7 +33,10 @@ MOST_OFFSET_S = 2.5
 
 
 def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding]:
-    """Check each endpoint and then the cluster. `named` is True if the user specified the endpoints."""
+    """Check each etcd endpoint and then the cluster as a whole, and yield the findings.
+
+    `named` is True if the user specified the endpoints, and False if they are the default.
+    """
     if settings.embedded or not (named or _is_open(settings.etcd[0])):
         yield _embedded(
             "" if settings.embedded else f"no etcd is specified, and none runs at {settings.etcd[0]}; "
@@ -66,7 +69,7 @@ def _is_open(endpoint: str) -> bool:
 
 
 def _embedded(found: str) -> Finding:
-    """Briefly start the etcd that `ftkit launch` would start, and return a finding about it."""
+    """Test that `ftkit launch` could start an embedded etcd, by starting one and stopping it again."""
     from ftkit.etcd.embedded import EtcdServer, find_etcd
 
     try:
@@ -140,11 +143,11 @@ def diagnose(name: str, settings: Settings, endpoint: str, message: str) -> Find
                 return fail(name, *trouble)
         elif _speaks_tls(host, port):
             advice = "write https:// instead of http:// (and give --etcd-ca-cert)"
-            return fail(name, "this server speaks TLS, the URL says http", advice)
+            return fail(name, "this server speaks TLS, but the URL says http", advice)
     if "leader" in message:
         return fail(name, "this server has no leader", "start a majority of the cluster's servers")
     text = f"the server accepts connections but does not answer ({message})"
-    return fail(name, text, "check the server's log, and that it is an etcd")
+    return fail(name, text, "check that the server is an etcd, and read its log")
 
 
 def _speaks_tls(host: str, port: int) -> bool:
@@ -160,7 +163,7 @@ def _speaks_tls(host: str, port: int) -> bool:
 
 def _tls_trouble(connection: socket.socket, host: str, settings: Settings) -> tuple[str, str] | None:
     """Try a TLS handshake on an open connection. Return the problem and advice, or None if it succeeds."""
-    plain = ("this server does not speak TLS, the URL says https", "write http:// instead of https://")
+    plain = ("this server does not speak TLS, but the URL says https", "write http:// instead of https://")
     greeted = False
     try:
         with _context(settings).wrap_socket(connection, server_hostname=host) as secured:
@@ -171,7 +174,8 @@ def _tls_trouble(connection: socket.socket, host: str, settings: Settings) -> tu
             return None
     except ssl.SSLCertVerificationError as error:
         advice = (
-            "set --etcd-ca-cert (ETCDCTL_CACERT) to the CA that signed it, and use a host name that it lists"
+            "set --etcd-ca-cert (ETCDCTL_CACERT) to the CA that signed the server's certificate, and use a "
+            "host name that the certificate lists"
         )
         return f"its certificate is not accepted: {error.verify_message}", advice
     except ssl.SSLError as error:
@@ -248,7 +252,11 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
 
 
 def judge_version(version: str, *, own: bool = False) -> Finding:
-    """Check a server's version. Be lenient with an embedded etcd (`own`), whose data lasts only one run."""
+    """Check an etcd server's version.
+
+    `own` is True for an embedded etcd. Its data lasts for only one run, so the releases that can corrupt data
+    after a crash are accepted.
+    """
     name, numbers = "etcd version", release(version)
     if (3, 5, 0) <= numbers <= (3, 5, 2):
         text = (

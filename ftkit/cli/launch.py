@@ -65,7 +65,10 @@ _FLAGS = (*CONNECTION, "min_replicas", "expected_replicas")
 _TRAINERS = tuple(
     field.name for field in FIELDS if field.name not in (*_FLAGS, *_OF_EACH_GROUP) and not field.secret
 )
-"""The settings that `launch` forwards unchanged. Secrets have no flag, because `ps` would show them."""
+"""The settings that `launch` passes unchanged to the training processes.
+
+Secret settings are excluded: they have no flag, because `ps` would show their values.
+"""
 _ABOUT_TRAINERS = """\
 These settings are passed to every rank as environment variables. They are validated, also against each other,
 before anything starts. Arguments in the script, such as Manager(timeout=30), take precedence.

@@ -49,7 +49,10 @@ COMMANDS = {
 
 
 def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleType | None]:
-    """Return a parser that lists all commands, and the chosen command's module with its flags added."""
+    """Return the argument parser and the module of the chosen command (None if there is none).
+
+    The parser lists all commands, but has the flags of only the chosen command.
+    """
     parser = argparse.ArgumentParser(
         prog="ftkit", description=OVERVIEW, formatter_class=argparse.RawDescriptionHelpFormatter
     )

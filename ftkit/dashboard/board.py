@@ -71,7 +71,10 @@ class Board:
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
 
     def listed(self, keys: Iterable[KV], history: Iterable[KV], wall: float) -> None:
-        """Apply a listing of `range`. `history` holds the past quorums that have not been shown yet."""
+        """Apply a full read of the watched key range.
+
+        `history` holds the etcd entries of the past quorums that have not been displayed yet.
+        """
         first = not self.timeline.complete
         found = {kv.key: kv.value for kv in (*history, *keys)}
         moments = self.timeline.listed(found, num_history=NUM_SPANS)
@@ -85,7 +88,10 @@ class Board:
             self._tell(self.timeline.changed(change.key, change.value), wall)
 
     def untold(self, keys: Iterable[KV]) -> tuple[str, str] | None:
-        """Return the range of history keys to read along with a listing, or None if no quorum is new."""
+        """Return the etcd key range of the quorums not displayed yet, or None if there are none.
+
+        `keys` is a full read of the watched range, which includes the current quorum.
+        """
         value = next((kv.value for kv in keys if kv.key == self._keys.quorum), b"")
         quorum, spans = decode(value, Quorum), self.timeline.spans
         last = spans[-1].epoch if spans else 0
@@ -117,7 +123,7 @@ class Board:
             self._moments.append(msgspec.structs.replace(moment.stamped(wall), text=clip(moment.text)))
 
     def _sample(self, members: Sequence[Member], wall: float) -> None:
-        """Record the step rate of each member and of the job, whose members all step together."""
+        """Record the steps per second of each member, and of the job as a whole."""
         before, empty = self._member_rates, deque[tuple[float, float]](maxlen=NUM_MEMBER_RATES)
         self._member_rates = {m.replica_id: before.get(m.replica_id, empty.copy()) for m in members}
         for member in members:

@@ -24,7 +24,7 @@ REST_S = 0.2
 TROUBLE_S = 1.0
 """The seconds that an etcd outage must last before it is displayed."""
 FIRST_S = 5.0
-"""The seconds that a viewer waits for the first read of the job."""
+"""The maximum seconds that `Feed.snapshot` waits for the job to be read from etcd for the first time."""
 
 
 class Feed:
@@ -78,12 +78,15 @@ class Feed:
         self._was_read.set()
 
     def _history(self, listing: Sequence[KV]) -> Sequence[KV]:
-        """Read the past quorums missed before this listing. On an error, the history just starts later."""
+        """Read from etcd the past quorums that the dashboard has not seen yet.
+
+        If the read fails, return nothing; the displayed history then lacks those quorums.
+        """
         wanted = self._board.untold(listing)
         try:
             return () if wanted is None else self._etcd.range(*wanted)[0]
         except EtcdError as error:
-            logger.debug("the history was not read: %s", error)
+            logger.debug("could not read the quorum history from etcd: %s", error)
             return ()
 
     def _change(self, events: Sequence[WatchEvent], _revision: int) -> None:

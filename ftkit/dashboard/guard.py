@@ -22,13 +22,13 @@ _HOST = re.compile(r"(?:\[([0-9a-fA-F:.]+)\]|([^\[\]:]+))(?::([0-9]*))?")
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """Return host and port of HOST:PORT, HOST, PORT or [IPv6]:PORT."""
+    """Parse a --listen value (HOST:PORT, HOST, PORT or [IPv6]:PORT) into a host and a port."""
     if text.isdecimal():
         whole = f"{DEFAULT_HOST}:{text}"
     else:
         whole = f"[{text}]" if ":" in text and is_address(text) else text
     if whole.startswith(":"):
-        raise ConfigError(f"--listen {text}: write 0.0.0.0{text} if all addresses of this machine are meant")
+        raise ConfigError(f"--listen {text} has no host; write 0.0.0.0{text} to listen on all addresses")
     found = _HOST.fullmatch(whole)
     port = "" if found is None else found[3] or ("" if whole.endswith(":") else str(DEFAULT_PORT))
     if found is None or not port or int(port[:6]) > 65535:

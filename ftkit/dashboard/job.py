@@ -28,7 +28,7 @@ _FEW = 10
 
 @dataclass(slots=True)
 class Job:
-    """A job's decoded etcd keys, except for its history, with one field per key section."""
+    """A job's decoded etcd keys, except for the quorum history, with one field for each kind of key."""
 
     name: str
     config: JobConfig | None = None

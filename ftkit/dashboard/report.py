@@ -1,11 +1,16 @@
 """Build a job's status report: its members, quorum and step, ongoing heals, and why there is no quorum.
 
-Each member publishes its metrics every few seconds, so the metrics differ in age. All members of a quorum
-share one step, and the other metrics carry the time at which they were reported. To heal is to receive the
-live state from a peer. A ticket is a request to join the next quorum, a seat is a member's entry in a quorum,
-and an incarnation is one run of a replica group between restarts.
+Each member publishes its metrics every few seconds, so each member's metrics carry the time at which they
+were reported. The step is the exception, because all members of a quorum are at the same step.
 
 This module does no I/O. The reason for a missing quorum comes from `decide`, which the replicas also use.
+
+Terms:
+
+* To heal is to receive the live training state from a peer.
+* A ticket is a request to join the next quorum.
+* A seat is a member's entry in a quorum.
+* An incarnation is one run of a replica group between restarts.
 """
 
 from __future__ import annotations
@@ -49,13 +54,13 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     wait_s: float | None = None
     bytes_healed: int | None = None
     inner_steps: int | None = None
-    """The steps of the script's own optimizer in local training, where `step` counts rounds."""
+    """The number of inner optimizer steps in local training (DiLoCo or LocalSGD); `step` counts rounds."""
     inner_steps_per_s: float | None = None
     phase: str = ""
     section: str = ""
     """The name of the `Manager.section` that the script is in."""
     spare: bool = False
-    """Whether the group is waiting for a free place because the quorum is full."""
+    """Whether the group is on standby because the quorum already has `max_replicas` members."""
     heals_from: tuple[str, ...] = ()
     """The replicas from which this group is currently receiving its state."""
     note: str = ""
@@ -95,7 +100,7 @@ class Report(Summary, frozen=True, kw_only=True):
 
 
 class Dater:
-    """A record of when each ticket and each missing member was first seen, kept across reports."""
+    """A record, kept across reports, of when each join request and each missing member was first seen."""
 
     def __init__(self) -> None:
         self._tickets: dict[tuple[str, str, int], float] = {}
@@ -103,7 +108,11 @@ class Dater:
         self._first = True
 
     def view(self, job: Job, policy: Policy, now: float) -> View:
-        """Return the input for `decide`. Tickets in the first call count as past the gather window."""
+        """Return the `View` of the job that the quorum function `decide` takes as input.
+
+        The age of the join requests (tickets) that exist at the first call is unknown. They are treated as
+        having already waited for the whole `gather_window`.
+        """
         bare = View(
             members=job.members,
             tickets=job.tickets,
@@ -181,7 +190,7 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
 
 
 def _why_stalled(job: Job, quorum: Quorum) -> str:
-    """Return a reason if the quorum exists but has not committed a step for `timeout`, and otherwise ""."""
+    """Return a message if the quorum has committed no step within the job's `timeout`, or else ""."""
     found = [(seat, job.stats.get(seat.replica_id)) for seat in quorum.seats]
     known = [stats for seat, stats in found if stats is not None and stats.incarnation == seat.incarnation]
     newest = max(((stats.epoch, stats.step) for stats in known), default=None)
@@ -193,7 +202,7 @@ def _why_stalled(job: Job, quorum: Quorum) -> str:
 
 
 def _hang(job: Job, replica_id: str) -> str:
-    """Describe the hang of a group that its keeper has withdrawn from the job, or return ""."""
+    """Return a description of a group's hang if its keeper removed it from the job for that, or else ""."""
     stats = job.stats.get(replica_id)
     if stats is None or not stats.hang or replica_id in job.members:
         return ""
@@ -217,9 +226,10 @@ def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
 
 
 def _newest(job: Job) -> tuple[Version | None, float]:
-    """Return the newest version that the current quorum is known to have reached, and its report time.
+    """Return the newest state version that the current quorum has reached, and when that was reported.
 
-    All members commit each step together, so a version that one member published or left with applies to all.
+    All members commit each step together, so a version that any one member published, or had when it left,
+    holds for the whole quorum.
     """
     quorum = job.quorum
     if quorum is None or not quorum.seats:

@@ -80,7 +80,7 @@ class Server(http.server.ThreadingHTTPServer):
         self.server_close()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Handle a request in a new thread, or drop it at the thread limit, which slow clients can reach."""
+        """Handle a request in a new thread, or drop it if slow clients have used up all allowed threads."""
         if threading.active_count() > MAX_THREADS:
             self.shutdown_request(request)
         else:

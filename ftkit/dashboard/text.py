@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ftkit.dashboard.report import Member, Report, Summary, remark
 
 TEXT = 400
-"""The maximum number of characters displayed per string. A reason can list thousands of members."""
+"""The maximum number of characters displayed per string. Some messages list thousands of members."""
 
 
 def duration(seconds: float) -> str:
@@ -39,7 +39,10 @@ def clip(text: str) -> str:
 
 
 def state_label(state: str) -> str:
-    """Return the label for a member's state. JSON output keeps the released value `in epoch`."""
+    """Return the display label for a member's state, which turns `in epoch` into "in quorum".
+
+    JSON output keeps `in epoch` for compatibility with earlier releases.
+    """
     return "in quorum" if state == "in epoch" else state
 
 

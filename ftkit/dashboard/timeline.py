@@ -34,7 +34,10 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     replica_id: str = ""
     epoch: int = 0
     time: float | None = None
-    """The time stored in the key. None means now, or an unknown time if `earlier` is set."""
+    """The Unix time of the event, if its etcd value records one.
+
+    None means that the event happened just now, or at an unknown time if `earlier` is set.
+    """
     earlier: bool = False
     """Whether the event happened before the watch began."""
 
@@ -54,19 +57,22 @@ class Span(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Timeline:
-    """A job's known keys, and the translation of their changes into events."""
+    """A cache of a job's etcd keys that turns changes to those keys into events."""
 
     def __init__(self, job: str, *, tickets: bool = False) -> None:
         self.known: dict[str, bytes] = {}
         self.complete = False
-        """Whether the keys have been listed."""
+        """Whether all of the job's keys have been read at least once."""
         self.spans: deque[Span] = deque(maxlen=NUM_SPANS)
         self._prefix = JobKeys(job).prefix
         self._tickets = tickets
         self._last: Quorum | None = None
 
     def listed(self, keys: Mapping[str, bytes], *, num_history: int = 10) -> list[Moment]:
-        """Apply a listing and return its events. The first listing yields recent quorums and live groups."""
+        """Apply a full read of the job's keys, and return events for what has changed.
+
+        The first call returns events for the recent quorums and the live groups.
+        """
         first, self.complete = not self.complete, True
         if first:
             history = sorted(key for key in keys if key.startswith(f"{self._prefix}timeline/"))

@@ -1,9 +1,10 @@
-"""Reduce a few numbers across a quorum's members over plain sockets, for the vote that ends each step.
+"""Reduce a few numbers across a quorum's members over plain sockets, for the commit vote of each step.
 
-This module does not interpret the numbers. A vote over a process group would wake three threads on each side;
-here the voting thread does its own sending and receiving. The ranks form a tree in which rank r sends its
-ballot (its values) to rank (r - 1) // FAN_OUT. A rank that fails closes all its connections, so every member
-notices the failure promptly, wherever it is in the tree.
+This module does not interpret the numbers. It avoids a process group because a collective would wake three
+threads in each process; here the calling thread does its own sending and receiving.
+
+The ranks form a tree in which rank r sends its values (its ballot) to its parent, rank (r - 1) // FAN_OUT. A
+rank that fails closes all its connections, so every member notices the failure promptly.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from transport import net
 
 FAN_OUT = 32
 ALL = 2**32 - 1
-"""The value of `BallotBox.reduced` with which this rank never reports that a peer is missing its vote."""
+"""The largest value of `BallotBox.reduced`, which stops peers from suspecting a deadlock with this rank."""
 _HEAD = struct.Struct("<IHcxI")
 """The message header: the round, the number of values, their type (`q` or `d`), and `BallotBox.reduced`."""
 _SAME = 8
@@ -35,15 +36,18 @@ _WAITS = b"w"
 _PEEK_BYTES = 4096
 _SLICE_S = 0.02
 _MOST_VALUES = 0xFFFF
-"""The most values that the header can count. At a rendezvous, each member sends a few values per member."""
+"""The maximum number of values in one message, limited by the header's 16-bit count field.
+
+A vote can be large: right after a rendezvous, each member sends a few values per member.
+"""
 _TOKEN_BYTES = 16
 
 
 class BallotBox:
-    """The connections over which one rank votes with its peers in one quorum.
+    """The socket connections that one rank uses for commit votes with its peers in one quorum.
 
-    One thread configures the box once and then votes. Any thread may call `abort` and `close`, even before
-    that.
+    A single thread calls `configure` once and then casts the votes. Any thread may call `abort` and `close`,
+    even before `configure`.
     """
 
     def __init__(self, *, timeout_s: float, hostname: str = "") -> None:
@@ -54,7 +58,7 @@ class BallotBox:
         """
         self.timeout_s = timeout_s
         self.reduced = 0
-        """The number of reductions that this rank started in its step; peers may be waiting for more."""
+        """The number of reductions that this rank started in the current step, used to detect deadlocks."""
         self.rank = 0
         self.size = 0
         """The number of members, or 0 if the box is not configured yet."""
@@ -175,10 +179,10 @@ class BallotBox:
         return self._over is None and self.size > 0
 
     def waiting_since(self) -> float | None:
-        """Return the monotonic time since which a vote has been waiting for peers, or None if none is.
+        """Return the monotonic time at which the current vote began, or None if no vote is waiting.
 
-        Also return None if the voting thread is running other code, such as a signal handler, with the
-        response already received.
+        Also return None if a response has already arrived, or if the voting thread is busy with other code,
+        such as a signal handler.
         """
         awaited, since = self._awaited, self._since
         frame = sys._current_frames().get(self._voter) if awaited else None
@@ -193,7 +197,10 @@ class BallotBox:
             return None
 
     def say_waiting(self) -> None:
-        """Notify the children, once per vote, that this rank waits for their ballots. This is thread safe."""
+        """Notify this rank's children in the voting tree that this rank is waiting for their votes.
+
+        The notification is sent at most once per vote. This method is thread safe.
+        """
         number = self._round
         if self._awaited and self._waited_in != number:
             self._waited_in = number
@@ -203,10 +210,11 @@ class BallotBox:
                     sock.send(notice, socket.MSG_DONTWAIT)
 
     def is_missed(self, reduced: int) -> bool:
-        """Return True if a neighbor started fewer reductions and is waiting for this rank's next ballot.
+        """Return True if a neighbor in the voting tree is already waiting for this rank's next vote.
 
-        If this rank is meanwhile waiting for one of the extra reductions, the two ranks are deadlocked. Any
-        thread may call this method between two votes.
+        Only a neighbor that started fewer than `reduced` reductions counts. If this rank is waiting for a
+        reduction that the neighbor never started, the two ranks are deadlocked. Any thread may call this
+        method between two votes.
         """
         for sock in self._all() if self.configured else ():
             with suppress(OSError):
@@ -296,7 +304,7 @@ class BallotBox:
                 data = data[len(head) :]
             # Check the header early, because a mismatched message may be shorter than expected.
             if len(data) >= len(head) and data[:_SAME] != head[:_SAME]:
-                raise GroupError("the members are in different votes: the round or the values do not match")
+                raise GroupError("the members are in different votes: their rounds or value formats differ")
         if limit != self.timeout_s:
             net.set_timeouts(sock, recv_s=self.timeout_s)
         return body.unpack_from(data, len(head))

@@ -67,7 +67,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     def __init__(self, timeout: timedelta | float | None = None, *, timeout_s: float | None = None) -> None:
         if timeout is not None and timeout_s is not None:
-            raise ConfigError("give a process group `timeout` or `timeout_s`, not both: they are synonyms")
+            raise ConfigError("`timeout` and `timeout_s` are the same setting; pass one of them, not both")
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
         given = timeout_s if timeout is None else timeout
@@ -90,12 +90,12 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def configure(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> None:
         """Form a group of `size` ranks through a rendezvous at `store` (host:port) under `prefix`.
 
-        On failure, raise a GroupError that names the failed rank within `timeout_s`. Raise Aborted
+        On failure, raise a GroupError within `timeout_s`; the error names the rank that failed. Raise Aborted
         immediately if `abort()` is called meanwhile.
 
-        A previously configured group ends immediately if it has a pending or failed operation, and otherwise
-        once the new group has formed. A peer that has not quite finished the old group's last collective, in
-        which the members agreed to reconfigure, therefore still gets its result.
+        If the previous group has a pending or failed operation, its connections are closed immediately.
+        Otherwise they stay open until the new group has formed, so that a slower peer can still finish the
+        previous group's last collective (the one in which the members agreed to reconfigure).
         """
         if not 0 <= rank < size:
             raise ConfigError(f"rank {rank} is out of range for a group of size {size}")
@@ -239,7 +239,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         return session
 
     def hidden_fds(self) -> list[int]:
-        """Return the file descriptors that a forked child must release."""
+        """Return the file descriptors that a forked child process must not keep open."""
         return []  # The session and the attempt report their own descriptors.
 
     def forget_in_child(self) -> None:
@@ -278,7 +278,11 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         return self._launch(lambda backend: backend.allreduce(many, options))
 
     def allgather(self, outputs: Sequence[Any], inputs: Tensors) -> Work:
-        """Gather each rank's input into `outputs`: a list of tensors, or a list of them per input."""
+        """Gather the inputs of all ranks into `outputs`.
+
+        For a single input tensor, `outputs` is a list with one tensor per rank. For several input tensors,
+        `outputs` holds one such list per input.
+        """
         lists = [list(outputs)] if outputs and isinstance(outputs[0], torch.Tensor) else list(outputs)
         many = _many(inputs)
         return self._launch(lambda backend: backend.allgather(lists, many, AllgatherOptions()))
@@ -299,7 +303,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def reduce_scatter(
         self, output: torch.Tensor, inputs: Sequence[torch.Tensor], op: ReduceOp.RedOpType = ReduceOp.SUM
     ) -> Work:
-        """Reduce `inputs` (one tensor per rank) across all ranks and store this rank's in `output`."""
+        """Reduce `inputs` (one tensor per rank) across all ranks; rank r gets result r in `output`."""
         options = dist.ReduceScatterOptions()
         options.reduceOp = op  # type: ignore[assignment]
         many = list(inputs)
@@ -308,7 +312,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def reduce_scatter_tensor(
         self, output: torch.Tensor, input: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM
     ) -> Work:
-        """Reduce `input` over all ranks and keep this rank's equal part of it in `output`."""
+        """Reduce `input` across all ranks, split the result evenly, and give rank r chunk r in `output`."""
         options = dist.ReduceScatterOptions()
         options.reduceOp = op  # type: ignore[assignment]
         return self._launch(lambda backend: backend._reduce_scatter_base(output, input, options))

@@ -1,7 +1,8 @@
-"""Sum a small tensor in one round: each rank sends its tensor to all ranks, which add them in rank order.
+"""All-reduce a small tensor in one round of communication (a "direct sum").
 
-gloo's ring all-reduce takes several rounds per rank, however small the tensor is. On one host, this method
-takes half as long with four ranks, and three quarters as long with two.
+Each rank sends its tensor to all ranks, and each rank adds the tensors in rank order. gloo's ring all-reduce
+takes several rounds per rank, however small the tensor is. On one host, a direct sum takes half as long as
+the ring with four ranks, and three quarters as long with two ranks.
 """
 
 from __future__ import annotations
@@ -12,16 +13,19 @@ from ftkit.groups.base import ProcessGroup
 from ftkit.groups.halves import HalvedWork
 
 _MOST_RANKS, _MOST_BYTES = 8, 4096
-"""The limits beyond which this method would send much more data than the ring all-reduce."""
+"""The largest group and tensor for a direct sum, which beyond that sends far more data than the ring."""
 
 
 def is_small(tensor: torch.Tensor, group: ProcessGroup) -> bool:
-    """Return True, on all ranks alike, if a direct sum is faster. NCCL optimizes small tensors itself."""
+    """Return True if the tensor is small enough that a direct sum beats the ring all-reduce.
+
+    All ranks get the same answer. The answer is always False for NCCL, which optimizes small tensors itself.
+    """
     return 0 < tensor.nbytes <= _MOST_BYTES and group.takes_host_tensors and group.size <= _MOST_RANKS
 
 
 class _Buffers:
-    """The memory and the views of one exchange. Creating them takes longer than the additions."""
+    """The send and receive buffers of one direct sum, cached because allocating is slower than adding."""
 
     def __init__(self, like: torch.Tensor, size: int) -> None:
         self.copies, received = (like.new_empty((size, *like.shape)) for _ in range(2))
@@ -30,12 +34,19 @@ class _Buffers:
 
 
 _spare: dict[object, _Buffers] = {}
-"""The buffers of exchanges that have succeeded. A failed exchange may still write into its buffers."""
+"""The cache of reusable buffers.
+
+Only successful sums return their buffers, because a failed collective may still write into them.
+"""
 _MOST_SPARE = 32
 
 
 class DirectWork(HalvedWork):
-    """A pending direct sum of a flat tensor, which has only the second phase of a `HalvedWork`."""
+    """A pending sum of a small flat tensor, done with one all-to-all and a local addition.
+
+    Unlike other `HalvedWork` subclasses, this class launches only one collective, so it starts in the second
+    phase.
+    """
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:
         super().__init__(group, tensor)

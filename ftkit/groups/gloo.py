@@ -34,10 +34,10 @@ from ftkit.groups.threads import process_ends
 logger = logging.getLogger(__name__)
 
 _TRIED_S = 0.002
-"""The CPU seconds after which gloo's thread has certainly polled all its connections many times."""
+"""The CPU time, in seconds, that gloo's I/O thread needs to poll all its connections many times."""
 
 _SETTLED_S = 0.1
-"""The maximum seconds to wait until gloo's socket or thread can be told apart from an unrelated new one."""
+"""The maximum seconds to spend identifying a new gloo device's socket or thread among several candidates."""
 
 _LOOK_S = 0.05
 """The seconds between checks of whether the abandoned operations of an ended session have completed."""
@@ -58,17 +58,22 @@ class _Device:
         self._left_at_s = 0.0
 
     def connections(self) -> list[Descriptor]:
-        """Return the device's connections without its listener, whose shutdown would kill the process."""
+        """Return the device's connected sockets.
+
+        The listening socket is excluded, because shutting it down would crash the process.
+        """
         found = sockets.targets(self._poller) if self._listener is not None else []
         # If the listener is missing, the descriptor number now belongs to another epoll instance.
         return [d for d in found if d != self._listener] if self._listener in found else []
 
     def cut(self) -> bool:
-        """Shut down all connections, and return True if every remaining connection is stuck.
+        """Shut down all connections, and return True once gloo can no longer read from any of them.
 
-        If one operation fails in the middle of another connection's message, gloo no longer knows where to
-        put the rest. It then never reads from that connection, never sees it close, and retries endlessly.
-        Data that is still unread after gloo's thread has had more CPU time will never be read.
+        That is the case when gloo has closed each connection or the connection is stuck. A connection gets
+        stuck if another operation fails while a message on this connection is partly received. gloo then has
+        no buffer for the rest of the message, never reads it, never sees the connection close, and polls
+        endlessly. A connection counts as stuck if its unread byte count stays the same while gloo's thread
+        uses `_TRIED_S` of CPU time.
         """
         left = [(d, unread) for d in self.connections() if (unread := sockets.cut(d)) is not None]
         worked_s = sockets.ran_s(self._loop) if left else 0.0
@@ -82,16 +87,17 @@ class _Device:
             sockets.hush(self._poller, descriptor)
 
     def fds(self) -> list[int]:
-        """Return the file descriptors that a forked child must release."""
+        """Return the device's file descriptors, which a forked child process must not keep open."""
         if self._listener is None:
             return []
         # Include the epoll instance: the child shares it and could unregister the parent's sockets.
         return [self._poller, self._listener.fd, *(d.fd for d in self.connections() if sockets.is_open(d))]
 
     def hang_up_on_ourselves(self, size: int) -> None:
-        """Stop gloo's wait for an incoming peer by connecting as that peer and then disconnecting.
+        """Unblock gloo while it waits for peers to connect, by connecting as each peer and disconnecting.
 
-        A peer identifies itself with the zero-based number of the pair that it wants.
+        In gloo's handshake, a peer identifies itself by sending the zero-based index of the connection
+        (gloo's "pair") that it wants.
         """
         sock = None if self._listener is None else sockets.borrow(self._listener)
         if sock is None:
@@ -110,11 +116,11 @@ class _Device:
 
 
 def _make_device(hostname: str, interface: str) -> _Device:
-    """Create a gloo device and find its epoll instance, which is the one watching a new listening socket.
+    """Create a gloo device, and identify its listening socket, its epoll instance and its I/O thread.
 
-    If another thread starts listening at the same moment, there are two candidates. In that case, wait
-    briefly for the other listener to close, and otherwise try again. The new thread is the one that drives
-    the device.
+    All three are found by comparing the process's sockets and threads before and after the device is created.
+    If another thread opens a listening socket at the same moment, the result is ambiguous. This function then
+    waits briefly for the other socket to close, and otherwise tries again with a new device.
     """
     for _ in range(10):
         with _device_lock:
@@ -137,11 +143,11 @@ def _make_device(hostname: str, interface: str) -> _Device:
 
 
 def _let_others_finish(loop: int) -> None:
-    """Stop gloo's thread from preempting the threads that it works with.
+    """Give gloo's I/O thread the SCHED_BATCH policy, so that it does not preempt other threads.
 
-    gloo's thread spins while another thread holds a connection's lock. If it has preempted that thread on the
-    same CPU, both stall until the scheduler's next tick, 4 ms later. With the batch policy, gloo's thread
-    gets as much CPU time as before, but waits until the other thread yields.
+    gloo's thread spins while another thread holds a connection's lock. If gloo's thread has preempted the
+    lock holder on the same CPU, both stall until the scheduler's next tick, 4 ms later. With the batch
+    policy, gloo's thread gets as much CPU time as before, but waits until the lock holder yields.
     """
     # This is not Linux, or the call is forbidden; collectives are then just slower.
     with suppress(AttributeError, OSError):
@@ -159,7 +165,11 @@ def _new_listeners(before: set[int]) -> list[tuple[int, Descriptor]]:
 
 
 def _new_loops(before: set[int]) -> list[int]:
-    """Return the new threads. If there are several, wait briefly for those with gloo's thread name."""
+    """Return the IDs of the threads that are not in `before`, as candidates for gloo's I/O thread.
+
+    If there are several new threads, wait briefly for one to take gloo's thread name, and return only the
+    threads with that name.
+    """
     found = list(sockets.threads() - before)
     until = time.monotonic() + _SETTLED_S
     while len(found) > 1 and time.monotonic() < until:
@@ -235,11 +245,11 @@ class _GlooSession(Session):
 
 
 class ProcessGroupGloo(ProcessGroup):
-    """A reconfigurable gloo process group.
+    """A gloo process group that can be aborted and formed again with different members.
 
-    `interface` (a network interface) or `hostname` sets where to listen for peers. The default is the local
-    address of the connection to the rendezvous store, which is the loopback address if the store is on
-    loopback.
+    To choose where the group listens for peers, pass either `interface` (a network interface) or `hostname`.
+    By default, the group listens on the local address that this process uses to reach the rendezvous store.
+    If the store is on the loopback interface, the group therefore listens on loopback too.
     """
 
     def __init__(
@@ -252,7 +262,7 @@ class ProcessGroupGloo(ProcessGroup):
     ) -> None:
         super().__init__(timeout, timeout_s=timeout_s)
         if hostname and interface:
-            raise ConfigError("give a process group a hostname or an interface, not both")
+            raise ConfigError("pass either `hostname` or `interface` to ProcessGroupGloo, not both")
         if not dist.is_gloo_available():
             raise ConfigError("this build of torch has no gloo")
         if not sockets.supported():

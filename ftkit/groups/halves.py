@@ -1,4 +1,4 @@
-"""Run a reduction in two phases, where each rank sends in the second what it computed from the first."""
+"""Run a reduction as two consecutive collectives, where the second sends values computed from the first."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from ftkit.groups.work import in_stream_order
 
 
 class HalvedWork(Work):
-    """A pending reduction of two consecutive collectives, of which `wait()` launches the second.
+    """A pending reduction that consists of two consecutive collectives.
 
-    All ranks must therefore wait for their pending reductions in the same order.
+    The second collective is launched by `wait()`, so all ranks must wait for their pending reductions in the
+    same order.
     """
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:

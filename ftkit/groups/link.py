@@ -1,7 +1,8 @@
 """Connect a member to a rendezvous store, with waits that another thread can interrupt.
 
-The store's host may be dead, frozen or partitioned, so every wait has a deadline and `cut` interrupts it
-immediately. This module knows the store's messages and does not use torch.
+The store's host may be dead, frozen or partitioned, so every wait has a deadline, and `StoreLink.cut`
+interrupts a wait immediately. This module implements the client side of the store's protocol and does not use
+torch.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class StoreLink:
         self.address = without_token(address)
         self._token = address.partition("#")[2].encode()
         self.local_host = ""
-        """This host's address as the store sees it, which is the address to listen on for peers."""
+        """The local address of the connection to the store, on which this rank listens for peers."""
         self._connection: net.Connection | None = None
         self._is_cut = False
         self._deadline = 0.0

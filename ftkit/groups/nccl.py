@@ -1,9 +1,10 @@
 """Provide process groups over NCCL (CUDA tensors), with a new communicator for each quorum.
 
-Waiting for a collective blocks the current stream, not the CPU. Only a wait with a timeout, which a vote
-uses, confirms that the collective succeeded on the device. Each session has a thread that aborts the
-communicator when a collective fails or times out, whereas torch's own watchdog would terminate the process.
-This module terminates the process only if the abort itself hangs.
+Waiting for a collective blocks the current stream, not the CPU. Only a wait with a timeout confirms that the
+collective succeeded on the device, so the commit vote waits with a timeout.
+
+torch's own watchdog terminates the process when a collective fails or times out. Here, a thread per
+communicator aborts the communicator instead, and the process is terminated only if the abort hangs.
 
 The module is tested with torch's classes on an emulated device (`tests/emulator`), and not yet on a GPU.
 """
@@ -40,9 +41,10 @@ _LOOK_S = 0.1
 """The seconds between two checks of a session's pending collectives."""
 
 _LAUNCH_S = 0.5
-"""The seconds that an abort waits for a launch in progress, because torch may crash if the two overlap.
+"""The maximum seconds that an abort waits while another thread is launching a collective.
 
-A launch normally takes microseconds, but may block on peers that have died.
+torch may crash if an abort overlaps a launch. A launch normally takes microseconds, but may block on peers
+that have died.
 """
 
 
@@ -77,12 +79,12 @@ class _Abort:
         threading.Thread(target=self._end_process, name="ftkit-nccl-last-resort", daemon=True).start()
 
     def _end_process(self) -> None:
-        """Exit the process if the abort hangs, so that its launcher can restart it while peers continue."""
+        """Exit the process if the abort hangs, so that the launcher can restart this replica."""
         if self.over.wait(_HANGS_S) or process_ends():
             return
         logger.critical(
-            "this process exits: NCCL has not aborted a communicator within %g s, so the GPU stays occupied. "
-            "Look for errors of the GPU (dmesg, nvidia-smi) and of the network (NCCL_DEBUG=INFO)",
+            "NCCL has not aborted a communicator within %g s, so the GPU is unusable and this process is "
+            "exiting; check for GPU errors (dmesg, nvidia-smi) and network errors (NCCL_DEBUG=INFO)",
             _HANGS_S,
         )
         logging.shutdown()
@@ -177,7 +179,7 @@ class ProcessGroupNCCL(ProcessGroup):
     ) -> None:
         super().__init__(timeout, timeout_s=timeout_s)
         if not dist.is_nccl_available():
-            raise ConfigError("this build of torch has no NCCL; use ProcessGroupGloo: `Manager(pg=...)`")
+            raise ConfigError("this build of torch has no NCCL; use ProcessGroupGloo in `Manager(pg=...)`")
         if not torch.cuda.is_available():
             raise ConfigError("NCCL needs a CUDA device, and there is none; use ProcessGroupGloo")
         self._device = torch.device("cuda" if device is None else device)

@@ -1,7 +1,8 @@
-"""Sum a tensor across a process group in a quarter or an eighth of the bytes, with identical results.
+"""All-reduce a tensor as int8 or int4, which sends a quarter or an eighth of the bytes of float32.
 
-Rank r receives part r from every rank, adds the parts in float32 in rank order, and sends the sum to all
-ranks, so every rank decodes the same bytes. The codecs have no state. The caller decides whether to quantize.
+All ranks get bit-identical results. The tensor is split into one part per rank. Rank r receives part r from
+every rank, adds the parts in float32 in rank order, and sends the quantized sum to all ranks, so every rank
+decodes the same bytes. The codecs have no state. The caller decides whether to quantize.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from ftkit.groups.halves import HalvedWork
 Quantize = bool | Literal["int8", "int4"]
 
 _SMALLEST = 1e-30
-"""The magnitude below which a block is sent as zeros, if all its values are smaller."""
+"""The underflow threshold: a block whose values all have a smaller magnitude is sent as zeros."""
 
 _SLICE = 2**17
 """The number of elements that are encoded at a time, so that they stay in the CPU cache."""

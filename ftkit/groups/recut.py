@@ -1,9 +1,11 @@
 """Sum buckets across replica groups with different sharding layouts, with identical results on all ranks.
 
-For each bucket, one replica group does the addition. Each of its ranks receives the other groups' values for
-its own shard, adds them up, and sends the sums back. No rank ever holds more than its own shard, and each
-element is summed once. A box is a rectangular slice of a tensor, and a plane is the set of ranks that reduce
-together across the replica groups.
+For each bucket, one replica group does the addition. Each rank of that group receives the other groups'
+values for its own shard, adds them up, and sends the sums back. No rank ever holds more than its own shard,
+and each element is summed once.
+
+Two terms are used here. A "box" is a rectangular slice of a tensor. A "plane" is the set of ranks, drawn from
+all replica groups, that take part in the same reduction.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ Part = tuple[int, torch.Tensor]
 """The index of a model tensor, and this rank's shard of that tensor."""
 
 Piece = tuple[int, Box]
-"""The position of a tensor within a bucket, and a box of that tensor."""
+"""A slice of a bucket, given as the index of a tensor within the bucket and a box (slice) of that tensor."""
 
 
 class Shares:
-    """The table of which box of each model tensor each rank of a plane holds."""
+    """A table that gives the slice (box) of each model tensor held by each rank of a reduction."""
 
     def __init__(self, plane: Plane, boxes: Sequence[Sequence[Box]]) -> None:
         """Build the table from `boxes`, which is indexed by rank and then by tensor.
@@ -38,7 +40,10 @@ class Shares:
         self.plane = plane
         self._boxes = boxes
         self._speaks: list[list[bool]] = []
-        """Whether a rank is the first in its group to hold each box; a replicated box is sent once."""
+        """For each rank and tensor, whether the rank sends its slice of the tensor.
+
+        If several ranks of a replica group hold the same slice, only the first of them sends it.
+        """
         self._common: dict[tuple[int, int, tuple[int, ...]], list[Piece]] = {}
         sizes = set()
         for group in plane.groups:
@@ -55,11 +60,11 @@ class Shares:
             raise GroupError("the groups do not hold the same model: their shards add up to different sizes")
 
     def speaks(self, number: int) -> bool:
-        """Return True if this rank is the one in its group that sends its box of the given tensor."""
+        """Return True if this rank sends its slice of tensor `number` on behalf of its replica group."""
         return self._speaks[self.plane.rank][number]
 
     def box(self, number: int) -> Box:
-        """Return the box of a tensor that this rank holds."""
+        """Return the slice (box) of tensor `number` that this rank holds."""
         return self._boxes[self.plane.rank][number]
 
     def common(self, source: int, target: int, numbers: tuple[int, ...]) -> list[Piece]:
@@ -91,7 +96,7 @@ class RecutWork(HalvedWork):
         self._inner = self._exchange(forth=True)
 
     def _exchange(self, *, forth: bool) -> Work:
-        """Send the values to the adding ranks if `forth` is true, and otherwise send the sums back."""
+        """Send shards to the ranks that compute the sums if `forth` is true; otherwise send the sums back."""
         plane, numbers = self._shares.plane, self._numbers
         adds = plane.rank in self._adders
         going: list[list[Piece]] = [[] for _ in range(plane.size)]

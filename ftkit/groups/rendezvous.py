@@ -27,7 +27,10 @@ _GIVE_UP_GRACE_S = 0.05
 
 
 class Attempt:
-    """One attempt to connect to the peers and build a session, on its own thread so it can be aborted."""
+    """One attempt to connect to the peers and build a process group.
+
+    The attempt runs on a separate thread, so that the caller can abort it.
+    """
 
     def __init__(
         self,
@@ -52,7 +55,10 @@ class Attempt:
         self.error: Exception | None = None
         self.cut_parts: Callable[[], None] = _nothing
         self.part_fds: Callable[[], list[int]] = list
-        """The callbacks, set by `_build`, that shut down and list the sockets that it has created so far."""
+        """A callback that lists the sockets created so far.
+
+        `cut_parts` is the callback that shuts those sockets down. `_build` sets both callbacks.
+        """
         self.settled = threading.Event()
         """The event that is set once the attempt has succeeded, failed or been aborted; see `take`."""
         self._done = threading.Event()
@@ -63,7 +69,10 @@ class Attempt:
         sockets.hidden.add(self)
 
     def give_up(self, why: str) -> None:
-        """Abort the attempt and wait briefly for it to end. No tensor is involved yet, so it may linger."""
+        """Abort the attempt and wait briefly for its thread to finish.
+
+        The thread may safely keep running afterwards, because it has no access to the caller's tensors.
+        """
         if self.given_up is None:
             self.given_up = why
         if not self._cut_for(_GIVE_UP_GRACE_S, 0.001):
@@ -77,7 +86,10 @@ class Attempt:
             raise GroupError(self.given_up)
 
     def take(self) -> Session | None:
-        """Return the session, at most once. The attempt's thread discards a session that it builds later."""
+        """Hand the newly built session to the caller, or return None if there is none.
+
+        Only the first call can return a session. A session that is completed after this call is discarded.
+        """
         with self._lock:
             session, self._session, self._is_taken = self._session, None, True
             # The traceback refers to this attempt and all that it built, so a cycle would keep them alive.
@@ -95,7 +107,7 @@ class Attempt:
                 return False
 
     def hidden_fds(self) -> list[int]:
-        """Return the file descriptors that a forked child must release."""
+        """Return the file descriptors that a forked child process must not keep open."""
         return self.part_fds()
 
     def forget_in_child(self) -> None:
@@ -116,8 +128,8 @@ class Attempt:
             if not missing:
                 raise GroupError(self.phase)
             raise GroupError(
-                f"rendezvous {self.prefix!r} at {link.address}: of {self.size} ranks, these did not join"
-                f" within {self.timeout_s:g} s: {', '.join(map(str, missing))}"
+                f"rendezvous {self.prefix!r} at {link.address} needs {self.size} ranks, but these did not"
+                f" join within {self.timeout_s:g} s: {', '.join(map(str, missing))}"
             )
         self.phase = f"all {self.size} ranks joined at {link.address}, but one failed while connecting"
 

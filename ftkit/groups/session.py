@@ -36,10 +36,10 @@ class Session(ABC):
         self.released = False
         self._draining = threading.Lock()
         self.writing = threading.Lock()
-        """The lock held while computing with a collective's results; an abort waits for it too."""
+        """The lock held while a collective's results are written to tensors. An abort waits for this lock."""
         self.pending: deque[Work] = deque()
         self.left_behind: list[Work] = []
-        """The operations that were still pending when the session was released; they no longer write."""
+        """The pending operations that an abort abandoned. They no longer write to tensors."""
         self._on_release: dict[Work, Callable[[], None]] = {}
         sockets.hidden.add(self)
 
@@ -52,18 +52,21 @@ class Session(ABC):
 
     @abstractmethod
     def at_rest(self) -> bool:
-        """Return True if the pending operations are only waiting and write nothing."""
+        """Return True if all pending operations are blocked, so that none of them is writing to a tensor."""
 
     def hush(self) -> None:
-        """Stop stuck operations from using CPU time. This is called once, when nothing can write any more."""
+        """Stop stuck operations from using CPU time.
+
+        This is called once after an abort, when no operation can write to a tensor any more.
+        """
         return
 
     @abstractmethod
     def hidden_fds(self) -> list[int]:
-        """Return the file descriptors that a forked child must release."""
+        """Return the file descriptors that a forked child process must not keep open."""
 
     def forget_in_child(self) -> None:
-        """Prevent this session from being freed in a forked child, even if only garbage refers to it."""
+        """Leak this session in a forked child, where torch's destructors would wait for missing threads."""
         leak(self)
 
     def failed(self, message: str) -> GroupError:
@@ -107,16 +110,20 @@ class Session(ABC):
                 self.failed(str(error))
 
     def ended(self, work: Work) -> None:
-        """Mark a collective as ended; its future completes before its Work does."""
+        """Remove a collective from the pending list.
+
+        The Work's own state is not enough, because gloo completes a collective's future before its Work.
+        """
         self._on_release.pop(work, None)
         with suppress(ValueError):  # Another thread has already removed it.
             self.pending.remove(work)
 
     def free(self) -> None:
-        """Release torch's objects, which blocks until the timeout if an operation was abandoned.
+        """Drop the reference to torch's process group, which destroys that group.
 
-        Work objects refer to this session. Without this method, the thread that drops the last Work would
-        block.
+        If an operation was abandoned, the destructor blocks until the operation times out. Work objects refer
+        to this session, so without this method the destructor would block whichever thread drops the last
+        Work.
         """
         self.backend = None
 
@@ -128,16 +135,20 @@ class Session(ABC):
         return GroupWork(inner, self)
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Call `callback` when the session is released, or now if it already is, unless `work` has ended."""
+        """Register `callback` to run if `work` is still pending when an abort releases the session.
+
+        If the session has already been released, the callback runs immediately.
+        """
         self._on_release[work] = callback
         if self.released:
             self._release()
 
     def drain(self, timeout_s: float) -> bool:
-        """Sever the connections and wait until nothing can write to a tensor; return False on timeout.
+        """Shut down the connections and wait until no operation can write to a tensor.
 
-        Usually all operations have failed by then. An operation that the backend did not notify is abandoned
-        once it can do no harm. It ends at its own timeout, and nothing waits for it.
+        Return False on timeout. Usually all pending operations fail promptly. If the backend leaves an
+        operation blocked, the operation is abandoned once it can no longer write. Nothing waits for an
+        abandoned operation, which ends at its own timeout.
         """
         with self._draining:  # Two threads may abort at once.
             return self.released or self._drain(timeout_s)

@@ -1,4 +1,4 @@
-"""Find the sockets of one gloo device or store, shut them down, and keep them from forked children.
+"""Find and shut down the sockets of one gloo device or store, and close them in forked child processes.
 
 gloo and torch's store each drive their sockets with an epoll instance, and Linux lists the files that an
 epoll instance watches, with their inode numbers, in `/proc/self/fdinfo`. That list identifies exactly the
@@ -134,7 +134,10 @@ def cut(descriptor: Descriptor) -> int | None:
 
 
 def is_open(descriptor: Descriptor) -> bool:
-    """Return True if the file is open in this process; a child shares epoll lists but not descriptors."""
+    """Return True if the file is open in this process.
+
+    A forked child shares its parent's epoll instances, so epoll may list files that are not open here.
+    """
     try:
         return os.fstat(descriptor.fd).st_ino == descriptor.inode
     except OSError:
@@ -224,21 +227,24 @@ def _link(name: str) -> str:
 
 
 class Hideable(Protocol):
-    """An owner of connections that forked children must release."""
+    """An object that owns connections which forked child processes must not keep open."""
 
     def hidden_fds(self) -> list[int]:
-        """Return the descriptors to release. This runs in the child, where any lock may be held forever."""
+        """Return the file descriptors that a forked child process must not keep open.
+
+        This method runs in the child and must not take locks, which may have been held during the fork.
+        """
 
     def forget_in_child(self) -> None:
-        """Drop, in the child, all state that belongs to these descriptors."""
+        """Reset the object in a forked child, which no longer has the parent's connections."""
 
 
 class Hidden:
-    """The registry of the owners of connections that forked children must release.
+    """A registry of objects whose connections are closed in every forked child process.
 
-    A child that outlives this process, such as a DataLoader worker, would keep its connections open. Closing
-    the descriptors is not enough, because torch's objects in the child still hold their numbers, so each one
-    is redirected to `/dev/null`.
+    A child that outlives this process, such as a DataLoader worker, would otherwise keep this process's
+    connections open. Calling `close` in the child is not enough, because torch's objects there still hold the
+    descriptor numbers. Each descriptor is therefore redirected to `/dev/null`.
     """
 
     def __init__(self) -> None:
@@ -247,7 +253,7 @@ class Hidden:
             os.register_at_fork(after_in_child=self._in_child)
 
     def add(self, owner: Hideable) -> None:
-        """Register an owner, so that forked children release its descriptors for as long as it lives."""
+        """Register `owner` by weak reference, so that its connections are closed in forked children."""
         key = id(owner)
         self._owners[key] = weakref.ref(owner, lambda _: self._owners.pop(key, None) and None)
 
@@ -273,4 +279,4 @@ class Hidden:
 
 
 hidden = Hidden()
-"""The registry of this process."""
+"""The process-wide registry of objects whose connections are closed in forked children."""

@@ -1,4 +1,4 @@
-"""Provide threads that call torch, and that the process waits for before it exits.
+"""Provide daemon threads that may call torch and are joined before the process exits.
 
 Before Python 3.14, a daemon thread that returns from torch during interpreter shutdown is terminated by
 unwinding its stack. torch's code forbids that, so the process dies of SIGABRT even if the training script
@@ -13,15 +13,16 @@ import time
 from collections.abc import Callable
 
 _LAST_WAIT_S = 10.0
-"""The seconds to wait for these threads at exit. They need milliseconds, or a second on a busy host."""
+"""The maximum seconds to wait at exit for all `TorchThread`s, which normally need a second at most."""
 
 _ends = False
 
 
 class TorchThread(threading.Thread):
-    """A daemon thread that may spend some time inside torch.
+    """A daemon thread that may call torch, and is therefore joined when the process exits.
 
-    Work that waits for a long time outside torch should check `process_ends` regularly.
+    A target function that waits for a long time outside torch should call `process_ends` regularly, and
+    return once that is True.
     """
 
     def __init__(self, work: Callable[[], None], name: str) -> None:

@@ -30,16 +30,22 @@ import torch.distributed as dist
 from torch.distributed import Work
 
 NO_WATCHDOG = "TORCH_NCCL_BLOCKING_WAIT"
-"""The variable that, when 1, creates groups without a watchdog and with a `wait()` that blocks the CPU."""
+"""The environment variable that, set to 1, disables the watchdog and makes `wait()` block the CPU."""
 
 ON_ERROR = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-"""The variable that, when 0, creates groups whose watchdog only records errors."""
+"""The environment variable that, set to 0, makes the watchdog record errors instead of exiting."""
 
 PATIENCE = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
-"""The variable for the seconds that the older class waits for a communicator; read once per process."""
+"""The environment variable that sets how many seconds `ProcessGroupNCCL` waits for a communicator.
+
+torch reads the variable only once per process.
+"""
 
 STORE_TAKES_LISTENER: dict[str, Any] = {} if torch.__version__ >= "2.16" else {"use_libuv": False}
-"""The options for a TCPStore with a given socket: 2.7 needs the older server, and 2.16 warns about it."""
+"""The extra arguments for creating a TCPStore on an existing listening socket.
+
+torch 2.7 needs `use_libuv=False` for that, whereas torch 2.16 warns about this argument.
+"""
 
 _NEVER = timedelta(days=365)
 _making = threading.Lock()
@@ -50,7 +56,7 @@ def _newer_class() -> Any:
 
 
 def limit_waits(seconds: float) -> None:
-    """Limit how long the older class waits for a communicator to form; its default is half an hour."""
+    """Limit how long torch's `ProcessGroupNCCL` waits for a communicator to form (by default, 30 minutes)."""
     if _newer_class() is None:
         os.environ.setdefault(PATIENCE, str(math.ceil(seconds)))
 
@@ -80,7 +86,7 @@ def formed(backend: Any) -> None:
 
 @contextmanager
 def _environment(values: dict[str, str]) -> Iterator[None]:
-    """Set environment variables temporarily, so that the training script's groups keep their watchdog."""
+    """Set environment variables only temporarily, so that the user's own NCCL groups are not affected."""
     with _making:  # Two concurrent calls would restore each other's temporary values.
         before = {name: os.environ[name] for name in values if name in os.environ}
         os.environ.update(values)
@@ -93,7 +99,7 @@ def _environment(values: dict[str, str]) -> Iterator[None]:
 
 
 def order_stream(work: Work) -> None:
-    """Make the current stream, not the CPU, wait for a collective. Errors are as for `last_word`."""
+    """Make the current stream, not the CPU, wait for a collective; raise RuntimeError if it has failed."""
     if _newer_class() is None:
         work.synchronize()
     else:

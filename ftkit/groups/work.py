@@ -1,9 +1,10 @@
 """Define the Work objects that collectives return, which raise ftkit's errors and never wait forever.
 
-`wait()` raises `Aborted` after `abort()`, and `GroupError` after any other failure. gloo does not notify an
-operation whose connection is lost while its message is partly received, so that operation waits for its
-timeout. No wait here therefore relies on gloo alone: all waits and futures end once the session is released.
-This module knows nothing about sockets or stores.
+`wait()` raises `Aborted` after `abort()`, and `GroupError` after any other failure.
+
+If a connection is lost while a message is partly received, gloo leaves the operation blocked until its
+timeout. The waits and futures in this module therefore do not rely on gloo alone: they also end as soon as an
+abort of the process group has completed. This module knows nothing about sockets or stores.
 """
 
 from __future__ import annotations
@@ -36,16 +37,19 @@ class Owner(Protocol):
     aborted: str | None
     error: str | None
     released: bool
-    """True once nothing can write to a tensor any more; any further waiting is pointless."""
+    """True once an abort has completed. No operation can write to a tensor then, so waits can stop."""
 
     def failed(self, message: str) -> GroupError:
         """Record a failed operation, and return the error that its caller should see."""
 
     def ended(self, work: Work) -> None:
-        """Mark a collective as ended; its future completes before its Work does."""
+        """Remove a collective from the pending list. gloo completes a future before the matching Work."""
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Call `callback` when the session is released, or now if it already is, unless `work` has ended."""
+        """Register `callback` to run if `work` is still pending when an abort releases the session.
+
+        If the session has already been released, the callback runs immediately.
+        """
 
 
 class GroupWork(Work):
@@ -80,7 +84,7 @@ class GroupWork(Work):
         return self._inner.is_completed() or self._owner.released
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Return a future of the outputs, which fails like `wait` and always completes."""
+        """Return a future of the outputs. The future always completes, with the same errors as `wait`."""
         return self._future
 
     @cached_property
@@ -122,7 +126,7 @@ class GroupWork(Work):
 class PeerWork(Work):
     """A pending send or receive.
 
-    A wait with gloo's own timeout would break the group, so a helper thread does the waiting.
+    A helper thread waits for the operation, because gloo breaks the whole group if a timed wait expires.
     """
 
     def __init__(self, inner: Work, owner: Owner) -> None:

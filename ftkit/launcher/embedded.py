@@ -22,10 +22,10 @@ _LONGEST_S = 60.0
 
 @contextlib.contextmanager
 def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
-    """Start an etcd, yield its URL, and stop it on exit.
+    """Start an etcd server, yield its URL, and stop the server on exit.
 
-    The data is stored in the run's folder, which is how the guardian (the process reaper) recognizes this
-    etcd.
+    The data is stored in the run's folder. The guardian (the process that cleans up after a launch)
+    recognizes the server by that path.
 
     If etcd dies, it is restarted with its data. Training continues during the outage, but without a restart
     no replica could rejoin, and another launch might take the port.

@@ -68,11 +68,11 @@ class GroupMachine:
         self.exit_code: int | None = None
         """The final exit code, set when the phase is OVER. As in a shell, signal n gives 128 + n."""
         self.places = [*range(spec.num_ranks)]
-        """The original indices of the remaining ranks. A rank that fails repeatedly may be dropped."""
+        """The original indices of the ranks that the group still has after dropping failing ranks."""
         self.joined = False
         """Whether the group's script has ever joined the job."""
         self.was_asked = False
-        """Whether this incarnation trained and then left on request."""
+        """Whether the group has trained since its last start and was then asked to leave the job."""
         self._spec = spec
         self._uniform = uniform
         self._restarts = 0

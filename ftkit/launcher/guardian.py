@@ -1,9 +1,11 @@
 """Kill every remaining process of a launch, whether the launcher exited normally or was killed.
 
-The guardian is a process reaper. `Guardian` runs this file as a script that imports only the standard
-library, which keeps it cheap. The run's folder identifies the processes: its path is in the environment of
-every rank and keeper (sidecar agent), because the status pipe is stored there, and it is on the command line
-of the embedded etcd.
+The cleanup is done by a separate process, the guardian. `Guardian` runs this file as a script that imports
+only the standard library, which keeps the process cheap.
+
+The guardian recognizes a launch's processes by the path of the run's folder. That path is on the command line
+of the embedded etcd. It is also in the environment of every rank and keeper process, as part of the path of
+the status pipe.
 """
 
 from __future__ import annotations
@@ -19,14 +21,18 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 KEEPER_GRACE_S = 3.0
-"""The seconds that side processes have to exit, so that keepers can report their trainer's death to etcd."""
+"""The seconds that leftover processes get to exit, so that keepers can report a dead trainer to etcd."""
 
 
 class Guardian:
     """A context manager for the side process that kills leftover processes and deletes the run's folder."""
 
     def __init__(self, folder: str, env: Mapping[str, str]) -> None:
-        """Start the guardian. `env` must not contain a run's folder: a nested launch does its own cleanup."""
+        """Start the guardian process with the environment `env`.
+
+        `env` must not mention the folder of any run. Otherwise the guardian of an enclosing launch would kill
+        this guardian before it has cleaned up.
+        """
         self._folder = folder
         self._env = env
         self._process = self._start()
@@ -81,7 +87,7 @@ def die_with_parent() -> Callable[[], None]:
 
 
 def main() -> None:
-    """Wait for the launcher to exit, then for its processes, and kill the processes that remain."""
+    """Wait for the launcher to exit, give its child processes time to exit too, and kill the rest."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # These signals are meant for the launcher.
     folder = sys.argv[1]

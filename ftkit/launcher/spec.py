@@ -18,7 +18,7 @@ _OTHER_GROUP = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     *("FTKIT_GROUP_RANK", "FTKIT_GROUP_WORLD_SIZE", "FTKIT_MASTER_ADDR", "FTKIT_MASTER_PORT"),
 )
-"""The variables that an enclosing torchrun or scheduler may have set. Ranks must not inherit them."""
+"""The environment variables of an enclosing torchrun or scheduler, which ranks must not inherit."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,9 +28,12 @@ class LaunchSpec:
     argv: tuple[str, ...]
     num_groups: int
     nproc: int | None = None
-    """The ranks per group, which get torchrun's variables. None means one process without those variables."""
+    """The number of ranks per group, each of which gets torchrun's environment variables.
+
+    None means that each group is a single process without those variables.
+    """
     min_nproc: int | None = None
-    """The minimum ranks per group after repeatedly failing ranks are dropped. None means all ranks."""
+    """The fewest ranks that a group may shrink to by dropping failing ranks. None means no shrinking."""
     prefix: str = "trainer"
     first_index: int = 0
     devices_per_group: int = 0
@@ -49,7 +52,9 @@ class LaunchSpec:
     def __post_init__(self) -> None:
         """Raise ConfigError if the minimum number of ranks exceeds the number of ranks."""
         if self.least_ranks > self.num_ranks:
-            raise ConfigError(f"--min-nproc-per-group {self.least_ranks}: a group has {self.num_ranks} ranks")
+            raise ConfigError(
+                f"--min-nproc-per-group {self.least_ranks} is too large: a group has {self.num_ranks} ranks"
+            )
 
     @property
     def num_ranks(self) -> int:
@@ -125,7 +130,7 @@ def rank_environment(
 
 
 def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]:
-    """Return one group's share of the launcher's visible GPUs, or all of them if none are assigned."""
+    """Return the GPUs of group `index`, or all visible GPUs if `devices_per_group` is 0."""
     first, count = index * spec.devices_per_group, spec.devices_per_group
     visible = base.get("CUDA_VISIBLE_DEVICES")
     if visible is None:
@@ -136,6 +141,6 @@ def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]
     if len(devices) < spec.num_groups * count:
         raise ConfigError(
             f"{spec.num_groups} groups with --devices-per-group {count} need {spec.num_groups * count} GPUs, "
-            f"CUDA_VISIBLE_DEVICES={visible} has {len(devices)}"
+            f"but CUDA_VISIBLE_DEVICES={visible} has {len(devices)}"
         )
     return devices[first : first + count]

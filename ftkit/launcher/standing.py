@@ -14,11 +14,14 @@ from dataclasses import dataclass, field
 from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Trains
 
 PATIENCE_S = 2.0
-"""The seconds that a wait must last before it is reported. Most waits are shorter."""
+"""The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
 LEFT_S = 30.0
-"""The seconds that a group has to exit after leaving on request, before a single warning is printed."""
+"""The seconds after which to warn, once, that a group has left the job on request but has not exited."""
 SETTLED_S = 0.5
-"""The seconds that the reason for a wait must be stable to be reported. It changes often during a join."""
+"""The seconds that a group's reason for waiting must stay the same before the user is told.
+
+The reason changes often while a group joins the job.
+"""
 
 
 @dataclass(slots=True)
@@ -26,7 +29,7 @@ class _Group:
     """The status of one replica group across all of its restarts."""
 
     out_since: float
-    """The time since which the group has not trained: its first start, its exit or the start of a wait."""
+    """The time at which the group was first started, or last exited or began to wait."""
     runs: bool = False
     joined: bool = False
     """Whether the group's keeper has sent any message since the last start."""
@@ -37,7 +40,10 @@ class _Group:
     """The last known step, or None if the group has never trained."""
     unit: str = "step"
     end: Ends | None = None
-    """The exit message since the last start. Until it arrives, only the group's first step is known."""
+    """The message in which the group reported its exit, or None if there was none since its last start.
+
+    Until this message arrives, `step` is the step at which the group began training, not its latest step.
+    """
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
     overdue_at: float = math.inf
@@ -186,7 +192,7 @@ class Standing:
 
 
 def _kind(why: str) -> str:
-    """Remove the numbers from a reason, because they change over time."""
+    """Strip the numbers from a reason for waiting, so that reasons that differ only in numbers are equal."""
     return re.sub(r"[\d.]+", "", why)
 
 

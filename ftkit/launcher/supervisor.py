@@ -40,7 +40,7 @@ NOT_STARTED = 127
 
 @dataclass(frozen=True, slots=True)
 class _Rank:
-    """A running rank. It has its own session, so that Ctrl-C in the terminal reaches only the launcher."""
+    """A running rank process, in its own POSIX session so that Ctrl-C reaches only the launcher."""
 
     group: GroupMachine
     number: int
@@ -52,7 +52,7 @@ class _Rank:
         os.kill(self.process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
 
     def kill(self) -> None:
-        """Kill the rank's whole process group. Its id cannot be reused until the rank is reaped."""
+        """Kill the rank's POSIX process group, whose ID cannot be reused until the rank is reaped."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
@@ -90,7 +90,7 @@ class Supervisor:
         self._failed_after: tuple[str, int] | None = None
         """The name and exit code of a group whose script failed after it had finished training."""
         self._trained_well = False
-        """Whether any group has trained and then run its script to a successful end."""
+        """Whether the script of any group has trained and then exited successfully."""
         self._ports: dict[int, int] = {}
         """The rendezvous port of each group."""
         self._ranks: dict[int, _Rank] = {}

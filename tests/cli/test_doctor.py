@@ -207,7 +207,10 @@ def test_certificate_problems_are_distinguished(start: Start, certificates: Path
             ),
             ("--etcd", server.url, *ca): (1, "the server requires a valid client certificate"),
             ("--etcd", server.url): (1, "its certificate is not accepted"),
-            ("--etcd", server.url.replace("https", "http")): (1, "this server speaks TLS, the URL says http"),
+            ("--etcd", server.url.replace("https", "http")): (
+                1,
+                "this server speaks TLS, but the URL says http",
+            ),
         }
         runs = [(start("doctor", NO_TORCH, *words), words) for words in expected]
         for run, words in runs:
