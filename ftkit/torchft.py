@@ -91,10 +91,10 @@ _NAMES = {
 
 _NOT_NEEDED = {
     "use_async_quorum": "ftkit does not request a quorum from a server in each step",
-    "connect_timeout": "`timeout` covers it",
+    "connect_timeout": "`timeout` also limits the time to connect",
     "port": "free ports are chosen automatically",
     "heartbeat_interval": "a dead process is detected immediately, and a lost machine after `lease_ttl`",
-    "quorum_retries": "`quorum_timeout` covers them",
+    "quorum_retries": "ftkit keeps trying to form a quorum until `quorum_timeout` expires",
 }
 """The arguments that ftkit does not need, each with the reason."""
 
@@ -112,8 +112,8 @@ _MISSING = {
     "LighthouseServer": _LIGHTHOUSE,
     "ManagedDeviceMesh": _MESH,
     "ManagedProcessGroup": _MESH,
-    "ManagedWork": "`Manager.allreduce` returns a work with `wait()` and `get_future()`",
-    "ParameterServer": "there is no parameter server; `DiLoCo` needs little bandwidth, too",
+    "ManagedWork": "`Manager.allreduce` returns an object with `wait()` and `get_future()`",
+    "ParameterServer": "there is no parameter server; to train with little bandwidth, use `DiLoCo`",
     "ProcessGroupBabyXCCL": "XPUs are not supported",
     "ProcessGroupDummy": "for single-process tests, use `Manager(alone=True)`",
     "ProcessGroupWrapper": _WRAPPERS,
@@ -172,18 +172,18 @@ class Manager(ours.Manager):
         return super().allreduce(tensor, should_quantize, average=average and reduce_op == dist.ReduceOp.AVG)
 
     def start_quorum(self, *_: object, **__: object) -> int:
-        """Begin a step; torchft's options have no effect, because a replica always heals first."""
+        """Begin a step. The arguments are ignored, because a replica always heals before it computes."""
         return self.start_step()
 
     def wait_quorum(self) -> None:
         """Return immediately, because the quorum is already formed when a step has begun."""
 
     def should_commit(self, timeout: object = None) -> bool:
-        """Vote on the step; the manager's `timeout` applies instead of the argument."""
+        """Vote on committing the step. `timeout` is ignored in favor of the manager's own timeout."""
         return super().should_commit()
 
     def set_state_dict_fns(self, load_state_dict: Load, state_dict: Save) -> None:
-        """Add a part to the state that a joining replica receives."""
+        """Register functions that load and save a part of the state that a joining replica receives."""
         name = "set_state_dict_fns" if "user" in self._engine.state.names else "user"
         self.register_state_dict_fn(name, load_state_dict, state_dict)
 
@@ -227,7 +227,7 @@ class DistributedSampler(TorchSampler[Any]):
         num_replicas: int | None = None,
         **options: Any,
     ) -> None:
-        """`replica_group` and `rank` are older names of `replica_rank` and `group_rank`."""
+        """Create the sampler. `replica_group` and `rank` are aliases of `replica_rank` and `group_rank`."""
         group = options.pop("replica_group", None) if replica_rank is None else replica_rank
         rank = options.pop("rank", None) if group_rank is None else group_rank
         ranks = dist.get_world_size() if num_replicas is None else num_replicas

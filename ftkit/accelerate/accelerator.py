@@ -68,7 +68,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return self._prepared.manager
 
     def epochs(self, number: int) -> Iterator[int]:
-        """Yield the job's epoch numbers: a replica that joins during the third epoch starts with that one."""
+        """Yield the epoch numbers below `number`, starting with the epoch that the job is currently in."""
         try:
             for epoch in self._prepared.epochs(number):
                 self._checkpoints.check_loaded()
@@ -79,7 +79,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     @property
     def is_main_process(self) -> bool:
-        """Whether this replica prints, logs and saves. An excluded replica does not, as its state is old."""
+        """Whether this replica prints, logs and saves. Always False while it is excluded from the quorum."""
         prepared = self.__dict__.get("_prepared")  # Accelerate reads this property in its constructor
         is_excluded = prepared is not None and engine_of(prepared.manager).is_left_out()
         return bool(super().is_main_process) and not is_excluded
@@ -87,20 +87,20 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     # -- preparing ---------------------------------------------------------------------------------------
 
     def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
-        """Heal the model, and average its gradients unless it is frozen or only evaluated."""
+        """Include the model in healing, and average its gradients unless it is frozen or only evaluated."""
         model = super().prepare_model(model, device_placement, evaluation_mode)
         if evaluation_mode or self._prepared.model(model, **options.ddp_options(self)) is None:
             self._heal(model)
         return model
 
     def prepare_optimizer(self, optimizer: torch.optim.Optimizer, device_placement: Any = None) -> Any:
-        """Make the optimizer vote before it updates."""
+        """Wrap the optimizer so that it updates only after the replicas have voted to commit the step."""
         if not getattr(optimizer, "_is_accelerate_prepared", False):
             optimizer, device_placement = self._prepared.optimizer(optimizer), False
         return super().prepare_optimizer(optimizer, device_placement)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
-        """Heal the scheduler, and undo its step after a failed step."""
+        """Include the scheduler in healing, and undo any `scheduler.step()` that follows a failed step."""
         if not getattr(scheduler, "_is_accelerate_prepared", False):
             self._prepared.schedule(scheduler)
         return super().prepare_scheduler(scheduler)
@@ -148,7 +148,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return super().skip_first_batches(dataloader, num_batches)
 
     def no_sync(self, model: Any) -> AbstractContextManager[None]:
-        """Accumulate gradients on this replica within the context."""
+        """Return a context in which gradients accumulate locally, without being averaged over replicas."""
         return self._prepared.no_sync(model)
 
     def join_uneven_inputs(self, joinables: Any, even_batches: Any = None) -> AbstractContextManager[Any]:
@@ -160,9 +160,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     # -- checkpoints -------------------------------------------------------------------------------------
 
     def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **more: Any) -> Any:
-        """Write a checkpoint, so that a crash leaves either the old files or the new ones.
+        """Write a checkpoint atomically, so that a crash leaves either the old files or the new ones.
 
-        With automatic names, one replica writes under the next free number, and the others return None.
+        With `automatic_checkpoint_naming`, only the main process writes, using the next free checkpoint
+        number. The other replicas return None.
         """
         if engine_of(self.manager).is_left_out():
             return None  # its state is out of date
@@ -180,7 +181,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     # -- collectives -------------------------------------------------------------------------------------
 
     def _scope(self) -> AbstractContextManager[None]:
-        """Return the context for a collective. In evaluation each replica has all samples, so it is local."""
+        """Return the context in which to run a collective.
+
+        During evaluation every replica reads all samples, so the context makes the collective local.
+        """
         loader = self.gradient_state.active_dataloader
         with torch.set_grad_enabled(torch.is_grad_enabled() or getattr(loader, "trains", False)):
             return nullcontext() if self._prepared.is_training() else self._processes.single()
@@ -223,7 +227,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     # -- logging and shutdown ----------------------------------------------------------------------------
 
     def init_trackers(self, *arguments: Any, **settings: Any) -> None:
-        """Keep the arguments, and create the trackers when this replica first logs as the main process."""
+        """Store the arguments. The trackers are created when this replica first logs as the main process."""
         self._trackers_wanted = arguments, settings
 
     def log(self, values: dict[str, Any], step: int | None = None, log_kwargs: Any = None) -> None:
@@ -254,7 +258,7 @@ class _Loader(PreparedLoader, DataLoaderStateMixin):  # type: ignore[misc]  # as
     _is_accelerate_prepared = True
     remainder: int
     trains = False
-    """Whether the running loop is a training loop."""
+    """Whether the current iteration over this loader is for training rather than evaluation."""
 
     def __init__(
         self, prepared: Prepared, loader: Any, name: str, config: Any, device: torch.device | None

@@ -24,10 +24,11 @@ _WRITTEN = ".ftkit-written-"
 
 @contextmanager
 def staged(folder: Path, writer: str) -> Iterator[Path]:
-    """Yield an empty folder whose files replace those in `folder` when the context exits.
+    """Yield an empty staging folder, whose files are moved into `folder` when the context exits.
 
-    One rename commits the save. A crash before it leaves the old files as they were, and after it
-    `finish_save` completes the work. Other files in `folder` are kept.
+    A single rename commits the save. A crash before the rename leaves the old files unchanged. After a crash
+    that follows the rename, `finish_save` moves the remaining files. Files in `folder` that the save does not
+    overwrite are kept.
     """
     finish_save(folder)
     name = quote(writer, safe="")
@@ -59,7 +60,7 @@ def numbered(parent: Path, prefix: str) -> dict[int, Path]:
 
 
 def with_older(folder: Path) -> list[Path]:
-    """Return a checkpoint folder, followed by the folders that have its name with a lower number."""
+    """Return a checkpoint folder such as `checkpoint-30`, followed by its lower-numbered siblings."""
     match = re.fullmatch(r"(.*?)(\d+)", folder.name)
     if match is None:
         return [folder]
@@ -68,7 +69,7 @@ def with_older(folder: Path) -> list[Path]:
 
 
 class LoadFailure:
-    """The error of a checkpoint that could not be loaded, kept until it is known whether a peer can help."""
+    """Holds the error from loading a checkpoint until it is known whether a peer can supply the state."""
 
     def __init__(self) -> None:
         self._first: tuple[Path, Exception] | None = None
@@ -83,7 +84,7 @@ class LoadFailure:
         self._first = None
 
     def check(self, step: int) -> None:
-        """Raise the kept error if the job has been joined at step 0, which means that no peer had a state.
+        """Raise the stored load error if the job was joined at step 0, as then no peer had a state.
 
         Raises:
             FtkitError: training would silently start over, perhaps from a partly loaded checkpoint.

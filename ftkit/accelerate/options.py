@@ -31,7 +31,7 @@ _PLUGINS = (
 )
 
 _DEFAULT_TIMEOUTS_S = (600, 1800)
-"""What Accelerate and the Trainer fill in when the script sets no timeout for the process group."""
+"""The default process group timeouts of Accelerate and of the Trainer, in seconds."""
 
 
 def refuse(option: str, reason: str) -> ConfigError:
@@ -57,7 +57,7 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
         if getattr(kind, "value", kind) != "generator":
             raise refuse(f"rng_types={kind!r}", "only the generator of the sampler is kept equal on replicas")
     if getattr(arguments.get("dataloader_config"), "use_stateful_dataloader", False):
-        raise refuse("use_stateful_dataloader", "save_state stores the position in the data without it")
+        raise refuse("use_stateful_dataloader", "save_state already stores the position in the data")
     if getattr(arguments.get("project_config"), "save_on_each_node", False):
         raise refuse("save_on_each_node", ONE_WRITER)
     for handler in arguments.get("kwargs_handlers") or ():
@@ -66,17 +66,17 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
 
 
 def check_accelerator(accelerator: Any) -> None:
-    """Check what Accelerate has made of its arguments and of the environment."""
+    """Refuse unsupported settings that a constructed `Accelerator` got from arguments or the environment."""
     if accelerator.distributed_type != DistributedType.NO:
         raise ConfigError(
-            "each process is a replica here; start them with `ftkit launch --groups N`, not with torchrun "
-            "or accelerate launch"
+            "Accelerate is running in distributed mode, but each process is a replica with ftkit; start the "
+            "processes with `ftkit launch --groups N`, not with torchrun or accelerate launch"
         )
     handler = accelerator.ddp_handler
     if handler is not None and handler.comm_hook.value not in ("no", "fp16", "bf16"):
         raise refuse(f"comm_hook={handler.comm_hook.value}", "only the FP16 and BF16 hooks are available")
     if handler is not None and handler.comm_wrapper.value != "no":
-        raise refuse("comm_wrapper", "give the FP16 or BF16 hook as comm_hook")
+        raise refuse("comm_wrapper", "pass the FP16 or BF16 hook as comm_hook")
     if handler is not None and handler.comm_state_option:
         raise refuse("comm_state_option", "it configures PowerSGD, which is not available")
 
@@ -89,7 +89,7 @@ def check_backend(option: str, backend: str | None, device: torch.device) -> Non
 
 
 def with_timeout(settings: Mapping[str, Any], timeout: timedelta | None) -> dict[str, Any]:
-    """Return the manager's settings, with a timeout that the script has set for the process group."""
+    """Return the manager's settings, adding the script's process group `timeout` unless it is a default."""
     if timeout is None or timeout.total_seconds() in _DEFAULT_TIMEOUTS_S:
         return dict(settings)
     return {"timeout": timeout.total_seconds(), **settings}

@@ -23,12 +23,12 @@ from ftkit.manager import Manager, engine_of
 
 
 class Processes:
-    """Accelerate's process numbers and collectives, over the replicas.
+    """Implements Accelerate's process index, process count and collectives, with one process per replica.
 
     Args:
         manager: the manager of this replica.
         state: the `state` of the Accelerator.
-        distributed: whether the replicas are presented from the start; see `distribute`.
+        distributed: whether Accelerate initially sees all replicas (True) or only this one (False).
     """
 
     def __init__(self, manager: Manager, state: Any, *, distributed: bool) -> None:
@@ -39,7 +39,7 @@ class Processes:
         self.refresh()
 
     def distribute(self, distributed: bool) -> None:
-        """Present the replicas as processes, or let this replica act as the only process."""
+        """Choose whether Accelerate sees all replicas as processes (True) or only this one (False)."""
         self.is_distributed = distributed
         self.refresh()
 
@@ -54,7 +54,7 @@ class Processes:
             self.distribute(before)
 
     def refresh(self, rank: int | None = None) -> None:
-        """Give Accelerate this replica's rank, or `rank` instead, and the number of replicas."""
+        """Update Accelerate's process index and count from the quorum. `rank` overrides the index."""
         own, size = place_of(self._manager) if self.is_distributed else (0, 1)
         for state in self._states:
             state.process_index = state.local_process_index = own if rank is None else rank
@@ -119,7 +119,7 @@ class Processes:
         return [item for part in self.exchange(payload) for item in json.loads(part)]
 
     def wait_for_everyone(self) -> None:
-        """Wait until all replicas are here. Before the job is joined, there is no replica to wait for."""
+        """Wait until all replicas have called this method. Return at once if the job is not joined yet."""
         if self._manager.quorum_id:
             self.exchange(b"")
 
@@ -142,7 +142,10 @@ class Processes:
         return parts
 
     def _exchange_in_step(self, payload: bytes) -> list[bytes]:
-        """Exchange payloads that the loss may depend on, so that losing a replica repeats the step."""
+        """Exchange payloads during a step. If a replica is lost, fail the step so that it is repeated.
+
+        The step must be repeated because the training loss may depend on the missing payload.
+        """
         manager, engine = self._manager, self._engine
         size = len(engine.step_members())
         if size == 1:

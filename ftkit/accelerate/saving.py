@@ -17,14 +17,16 @@ logger = logging.getLogger(__name__)
 _PREFIX = "checkpoint_"
 
 _OF_ANY_REPLICA = ("random_states_", "scaler.pt", ".ftkit-")
-"""What a folder can hold although the main process has not committed its save."""
+"""Prefixes of file names that can exist in a checkpoint folder before the main process has saved to it."""
 
 
 class Checkpoints:
-    """The checkpoints of one `Accelerator`. This is also the first object registered for checkpointing.
+    """Saves and loads the checkpoints of one `Accelerator`.
+
+    This object is itself registered for checkpointing, so that each checkpoint includes the job's progress.
 
     Args:
-        prepared: what the script has prepared.
+        prepared: the manager and the models, optimizers and loaders that the script has prepared.
         project: Accelerate's `ProjectConfiguration`.
     """
 
@@ -39,18 +41,21 @@ class Checkpoints:
         return self._prepared.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Keep the position until the whole checkpoint is loaded: a partly loaded replica must be healed."""
+        """Store the saved step and data position, to be applied once the whole checkpoint has loaded.
+
+        If loading fails halfway, this replica keeps its old step number and is therefore healed by a peer.
+        """
         self._loaded = state
 
     def check_loaded(self) -> None:
-        """After joining, raise the error of a checkpoint that no peer has made up for."""
+        """After joining, raise an error if a checkpoint failed to load and no peer supplied the state."""
         self._failure.check(self._manager.current_step())
 
     def _automatic(self) -> dict[int, Path]:
         return numbered(Path(self._project.project_dir, "checkpoints"), _PREFIX)
 
     def save(self, write: Callable[[str], object], output_dir: Any) -> Path:
-        """Write a checkpoint with `write`, and only then delete those beyond `total_limit`."""
+        """Write a checkpoint with `write`, and only then delete old checkpoints beyond `total_limit`."""
         project, is_automatic = self._project, self._project.automatic_checkpoint_naming
         if is_automatic:
             project.iteration = max(project.iteration, max(self._automatic(), default=-1) + 1)
@@ -104,6 +109,6 @@ class Checkpoints:
 
 
 def _is_committed(folder: Path) -> bool:
-    """Complete a save that was interrupted after its commit, and return whether the folder holds one."""
+    """Return whether the folder holds a complete checkpoint, after finishing any interrupted file moves."""
     finish_save(folder)
     return any(not path.name.startswith(_OF_ANY_REPLICA) for path in folder.glob("*"))

@@ -61,7 +61,7 @@ def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | Non
 
 
 def _shard_indices(loader: Any, config: Any, world_size: int) -> None:
-    """Add what Accelerate leaves out when it prepares a loader for a single process."""
+    """Add the `BatchSamplerShard` and sampler seed that Accelerate omits when it sees a single process."""
     if sharding.is_batch_shard(sharding.sharder_of(loader)):
         return
     sampler = get_sampler(loader)
@@ -89,7 +89,7 @@ class _Stream:
 
 
 class _Dispatch(_Stream):
-    """The default for streams: the batches of a step are concatenated and cut into equal slices."""
+    """Splits a stream like `dispatch_batches=True`: concatenates a step's batches and slices them evenly."""
 
     def __call__(self, world_size: int) -> Iterator[Any]:
         batches = iterate_whole(self._loader)
@@ -118,12 +118,12 @@ def _slices(step: list[Any], head: list[Any], world_size: int) -> list[Any]:
 
 
 class _Shards(_Stream):
-    """`dispatch_batches=False`: each rank takes its files of the dataset, or its samples of each step."""
+    """Splits a stream as `dispatch_batches=False` does: by dataset file if possible, otherwise by sample."""
 
     def __init__(self, loader: Any, splits_batches: bool) -> None:
         super().__init__(loader, splits_batches)
         self._loaders: list[Any] = []
-        """They are kept across epochs for the sake of persistent workers."""
+        """The loaders of the shards. They are reused across epochs to keep persistent workers alive."""
         self._world_size = 0
 
     def __call__(self, world_size: int) -> Iterator[Any]:
@@ -165,7 +165,7 @@ class _Shards(_Stream):
 
 
 def _like(loader: Any, **attributes: Any) -> Any:
-    """Return a copy of a loader with other attributes and workers of its own."""
+    """Return a shallow copy of a loader that has the given attributes and starts its own workers."""
     other = copy.copy(loader)
     vars(other).update(attributes, _iterator=None)
     return other

@@ -26,10 +26,10 @@ from ftkit.manager import Manager, engine_of
 logger = logging.getLogger(__name__)
 
 Follow = Callable[[int | None], None]
-"""Called with each batch: the number of steps that follow in its epoch, or None if that is unknown."""
+"""A callback for each drawn batch. It receives the number of steps left in the epoch, or None if unknown."""
 
 _TRIES = 3
-"""After so many failed steps in a row, replicas that have drawn unequal numbers of batches skip them."""
+"""If replicas draw unequal numbers of batches, those batches are skipped after this many failed steps."""
 
 _FAR = 2**40
 """A position beyond the end of every epoch."""
@@ -54,16 +54,16 @@ def planned_world_size(manager: Manager) -> int:
 
 
 class Batches(LoaderProxy):
-    """This rank's batches of a loader, whose attributes it forwards.
+    """A proxy for a data loader that yields only this rank's batches and forwards all other attributes.
 
     Args:
         manager: the manager of this replica.
         loader: the loader that the framework would use under DDP.
-        follow: called with each batch that is drawn.
-        name: distinguishes the loaders of one job.
+        follow: called for each drawn batch with the number of steps left in the epoch, or None if unknown.
+        name: a name for this loader that is unique within the job.
         splits: Accelerate's `DataLoaderConfiguration`, if the loader is to be divided as Accelerate does it.
-        restarts: whether `iter()` abandons an epoch that has begun, as it does in a script's own loop.
-        epoch_of: returns the framework's epoch. When that increases, the data begins a new epoch, too.
+        restarts: whether `iter()` abandons a partly read epoch, as it does in a script's own loop.
+        epoch_of: returns the framework's epoch number. When the number increases, a new data epoch begins.
         on_iter: called at the start of `iter()`.
     """
 
@@ -86,29 +86,29 @@ class Batches(LoaderProxy):
         self._use(loader)
         # The replicated state.
         self._place = _Place(0)
-        """What the job has trained on in committed steps."""
+        """The epoch and data position that the job has reached in committed steps."""
         self._first_epoch = 0
         self._framework_epoch: int | None = None
         self._begun: dict[str, Any] = {}
-        """The world size, the batch size and the number of batches with which the committed epoch began."""
+        """The world size, batch size and number of batches at the start of the epoch that the job is in."""
         self._agreed_world_size = 0
         # The running step.
         self._after: _Place | None = None
-        """The place once the step is committed; None if no batch has been drawn."""
+        """The data position after the current step commits; None if the step has drawn no batch."""
         self._assigned: list[tuple[str, int]] = []
-        """Each replica with a position that it has taken."""
+        """A (replica id, batch position) pair for each batch that the current step has assigned."""
         self._stands_in = False
         self._ranks: dict[str, int] = {}
-        """The number of ranks of each replica, if these numbers may differ."""
+        """The number of ranks of each replica. Empty if all replicas have the same number."""
         # Local to this process.
         self._loop: int | None = None
-        """The epoch at whose end the running iteration stops; None until its first batch."""
+        """The epoch that the current `for` loop over this loader covers; None until its first batch."""
         self._next_loop = 0
         self._next_unseen: int | None = None
         """The epoch after the last one for which this process has run the samplers."""
         self._num_failed = self._reached = 0
         self._received: tuple[object, dict[str, Any]] | None = None
-        """Random states that were loaded, with the source that got them, until an epoch is opened."""
+        """The data source and the random states that were loaded into it, kept until an epoch is opened."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         manager.on_vote(self._add_position)
         manager.on_commit(self._commit)
@@ -130,7 +130,7 @@ class Batches(LoaderProxy):
         else:
             self._source = StreamedSource(loader, split, planned if split else 1)
         self._is_planned = self._source.is_shared and self._source.world_size == planned
-        """Whether the loader was sharded for the planned size, which may change when the job is joined."""
+        """Whether the loader was sharded for the planned world size, which may change on joining the job."""
 
     def replace(self, loader: Any) -> None:
         """Continue with another loader, which the framework has built for a new epoch."""
@@ -158,23 +158,23 @@ class Batches(LoaderProxy):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the last batch of the running iteration has been drawn."""
+        """Whether the current loop over this loader has drawn its last batch."""
         return self._loop is not None and (self._after or self._place).epoch > self._loop
 
     @property
     def has_committed_end(self) -> bool:
-        """Whether the last batch of the running iteration has been committed."""
+        """Whether the step that used the last batch of the current loop over this loader was committed."""
         return self._loop is not None and self._place.epoch > self._loop
 
     @property
     def stands_in(self) -> bool:
-        """Whether the last batch only fills a step for which the epoch had too few batches left."""
+        """Whether the latest batch is a duplicate, because too few batches were left for all ranks."""
         return self._stands_in
 
     # -- iteration -------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Any]:
-        """Begin an iteration, which ends with the epoch of its first batch."""
+        """Return an iterator that starts at the job's data position and stops at the end of that epoch."""
         self._on_iter()
         loop = self._loop
         if loop is not None and self._restarts:
@@ -218,7 +218,7 @@ class Batches(LoaderProxy):
             raise StopIteration
 
     def _follow_framework(self) -> None:
-        """Begin a new epoch if the framework has, and number the first epoch as the script does."""
+        """Start a new data epoch if the framework has started one. Adopt the script's first epoch number."""
         if self._epoch_of is not None:
             known, self._framework_epoch = self._framework_epoch, self._epoch_of()
             if known is not None and self._framework_epoch > known:
@@ -230,9 +230,10 @@ class Batches(LoaderProxy):
             self._move_to(_Place(self._first_epoch))
 
     def _takes(self) -> dict[str, int]:
-        """Return how many batches each replica takes at once.
+        """Return how many batches each replica takes per draw, which is its number of ranks.
 
-        These are the replicas that began the step, because not all survivors notice a failure at once.
+        The result covers all replicas that began the step, even failed ones, because the survivors notice a
+        failure at different times.
         """
         own = self._manager.settings.group_world_size
         return {member: self._ranks.get(member, own) for member in self._engine.step_members()}
@@ -264,7 +265,7 @@ class Batches(LoaderProxy):
         return epoch
 
     def _convert_position(self, saved: dict[str, Any]) -> None:
-        """Adapt a position that was counted with another batch size, and refuse one in other data."""
+        """Convert a saved data position if the batch size has changed. Raise if the epoch length differs."""
         old, new, within = saved.get("batch_size"), self._begun["batch_size"], self._place.within
         if not self._source.is_shared:
             return
@@ -281,8 +282,8 @@ class Batches(LoaderProxy):
             self._place = _Place(self._place.epoch, StreamPosition(position))
         elif within.position and saved.get("total") not in (None, self._begun["total"]):
             raise JobMismatch(
-                f"the running epoch of {self._name!r} has {self._begun['total']} batches here, but "
-                f"{saved['total']} in the state received; give all replicas the same dataset and sampler"
+                f"the current epoch of {self._name!r} has {self._begun['total']} batches on this replica, "
+                f"but {saved['total']} in the state received; give all replicas the same dataset and sampler"
             )
 
     def _draw(self, epoch: IndexedEpoch | StreamedEpoch, start: _Place, count: int, total: int | None) -> Any:
@@ -305,9 +306,10 @@ class Batches(LoaderProxy):
         return batch
 
     def _bind(self, *, weighted: bool) -> None:
-        """Make sure that the step is repeated if a replica dies, because no later step could take its batch.
+        """Make the current step fail if a replica dies, because no later step could take its batch.
 
-        `weighted` means that the replicas have unequal numbers of batches.
+        Set `weighted` if the replicas have unequal numbers of batches; gradients are then weighted
+        accordingly.
         """
         manager = self._manager
         try:
@@ -316,14 +318,16 @@ class Batches(LoaderProxy):
             else:
                 self._engine.gather(0)
             if manager.members() != self._engine.step_members():
-                raise FtkitError("a replica has died with a batch of the last step of an epoch")
+                raise FtkitError(
+                    "a replica has died during the last step of an epoch, so the step is repeated"
+                )
         except FtkitError as error:
             manager.report_error(error, at_once=False)
 
     # -- votes and quorums -----------------------------------------------------------------------------
 
     def _add_position(self) -> None:
-        """Make the vote fail unless all replicas have drawn the same batches."""
+        """Add the data position to the commit vote, so that the step fails if replicas' positions differ."""
         if self._after is not None:
             # The hash of a tuple of integers is the same in all processes.
             self._engine.passes.add_position(hash(self._after) >> 8)
@@ -351,7 +355,7 @@ class Batches(LoaderProxy):
         self._place, self._after, self._assigned = place, None, []
 
     def _agree(self) -> None:
-        """Agree with the other members of a new quorum on what healing does not settle."""
+        """Agree with the members of a new quorum on rank counts, world size, epoch and batches to skip."""
         highest, own = self._engine.highest, self._manager.settings.group_world_size
         self._ranks = {}
         if self._engine.cuts_differ():
@@ -366,14 +370,15 @@ class Batches(LoaderProxy):
             self._skip_disputed()
 
     def _skip_disputed(self) -> None:
-        """Skip the batches of a step in which the script keeps leaving out a batch on some replicas only."""
+        """Skip the batches of a step that keeps failing because only some replicas discard a batch."""
         highest, place = self._engine.highest, self._place
         has_failed = self._num_failed > 0
         far, near = highest(self._reached * has_failed), _FAR - highest((_FAR - self._reached) * has_failed)
         if place.within.position < near < far:
             skipped = (*place.within.holes, (place.within.position, near))
             logger.warning(
-                "%d batches of %r are skipped, because a replica has left out one of them %d times in a row",
+                "%d batches of %r are skipped, because the script discarded one of them on only some "
+                "replicas, which made the step fail %d times in a row",
                 num_positions(skipped),
                 self._name,
                 _TRIES,
@@ -396,7 +401,7 @@ class Batches(LoaderProxy):
         }
 
     def load_state_dict(self, state: Any) -> None:
-        """Continue where a peer or a checkpoint is."""
+        """Continue from the data position in a state that came from a peer or from a checkpoint."""
         if "batches" not in state:
             self._move_to(self._released_place(state))
         else:
@@ -409,11 +414,12 @@ class Batches(LoaderProxy):
         self._loop, self._received = None, (self._source, self._source.state_dict())
 
     def _released_place(self, state: Any) -> _Place:
-        """Convert the state of a release that counted samples, or the batches that it had read."""
+        """Return the data position in a state saved by an older ftkit release, which counted differently."""
         if "position" in state:
             if not isinstance(self._source, IndexedSource):
                 raise JobMismatch(
-                    f"the checkpoint counts samples of {self._name!r}, which has no indices here"
+                    f"the checkpoint stores the position of the loader {self._name!r} as a sample index, but "
+                    "that loader cannot be read by index; resume with the original map-style dataset"
                 )
             return _Place(self._source.resume_released(state, self._name))
         read = int(state.get("read", 0))
@@ -438,5 +444,5 @@ def real_loader(batches: Batches) -> Any:
 
 
 def deal(manager: Manager, loader: Any, follow: Follow, **options: Any) -> Batches:
-    """Return this rank's batches of a loader; `Batches` describes the options."""
+    """Create a `Batches` object, which yields this rank's batches of `loader`. See it for the options."""
     return Batches(manager, loader, follow, **options)

@@ -28,7 +28,7 @@ _MISSING = object()
 
 
 class _Requests:
-    """The index sampler that the real loader sees: it yields the batches that are expected to be needed."""
+    """A replacement for the loader's index sampler that yields the batches this rank expects to need next."""
 
     def __init__(self) -> None:
         self.sampler_of_user: Any = None
@@ -55,7 +55,7 @@ class _Requests:
 
 
 class IndexedEpoch:
-    """The index batches of one epoch."""
+    """The sample indices of every batch in one epoch, with methods to load a batch by its position."""
 
     def __init__(self, source: IndexedSource, total: int, indices: Callable[[int], Any]) -> None:
         self._source, self.total, self.indices = source, total, indices
@@ -73,12 +73,12 @@ class IndexedEpoch:
         return True
 
     def close(self) -> None:
-        """Stop the workers, unless they are persistent or load another epoch."""
+        """Stop the loader's workers, unless they are persistent or are already loading another epoch."""
         self._source.finish(self)
 
 
 class IndexedSource:
-    """The epochs of a DataLoader whose samplers list the indices of its batches."""
+    """Provides the batches of each epoch, in any order, from a DataLoader over a map-style dataset."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = inner_loader(loader)
@@ -95,12 +95,12 @@ class IndexedSource:
         self._starts: dict[int, States] = {}
         """The random states from which the order of each open epoch is drawn."""
         self._used: set[str] = set()
-        """The global generators from which the samplers draw."""
+        """The names of the global random generators that the samplers have been seen to use."""
         self._is_first = True
         self._has_begun = False
-        """Whether the job has drawn an order."""
+        """Whether any replica has generated the sample order of an epoch yet."""
         self._released: dict[str, Any] | None = None
-        """The sample order of a checkpoint that an earlier release has written."""
+        """The sample order from a checkpoint written by an older ftkit release, or None."""
 
     def num_steps(self, world_size: int) -> int:
         """Return the number of batches of one rank."""
@@ -118,7 +118,7 @@ class IndexedSource:
         return {name: state for name, state in states.items() if name not in GLOBAL or name in self._used}
 
     def open(self, epoch: int, world_size: int) -> IndexedEpoch:
-        """Draw the order of an epoch, or repeat the draw of the peers that have begun it."""
+        """Generate the sample order of an epoch. If peers have begun the epoch, reproduce their order."""
         randomness = self._randomness()
         if epoch in self._starts:
             with randomness.using(dict(self._starts[epoch])):
@@ -133,9 +133,10 @@ class IndexedSource:
         return found
 
     def _draw_worker_seed(self) -> None:
-        """Draw the number that torch draws for a new iterator, so that later random numbers match DDP's.
+        """Consume the random number that torch uses to seed a new iterator, so later numbers match DDP's.
 
-        The iterator itself draws from a copy, so restarting it after a fault has no effect on the script.
+        The real iterator takes its seed from a copy of the generator. Restarting the iterator after a fault
+        therefore does not change the script's random numbers.
         """
         if self._is_first or not self._loader.persistent_workers:
             generator = self._loader.generator or torch.default_generator
@@ -165,7 +166,7 @@ class IndexedSource:
         return IndexedEpoch(self, len(batches), batches.__getitem__)
 
     def skip_epoch(self) -> None:
-        """Advance the samplers over an epoch that this replica has missed, if healing cannot restore them."""
+        """Run a custom sampler through an epoch that this replica missed, since healing cannot restore it."""
         samplers = sharding.samplers_of(self._loader)
         custom = next(
             (s for s in samplers if not _is_from_library(s)), None if self.is_shared else samplers[0]
@@ -193,7 +194,7 @@ class IndexedSource:
         )
 
     def load(self, epoch: IndexedEpoch, position: int, stride: int) -> Any:
-        """Return the batch at a position; batches that were prefetched in vain are dropped."""
+        """Return the batch at a position, discarding prefetched batches that are no longer needed."""
         requests, num_stale = self._requests, 0
         expected = requests.in_flight[0] if requests.in_flight else requests.position
         if requests.epoch is not epoch or (expected != position and requests.is_exhausted):
@@ -247,7 +248,7 @@ class IndexedSource:
     # -- the replicated state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a peer needs to draw the same order in the open epochs and in later ones."""
+        """Return the random states with which a peer reproduces the order of current and later epochs."""
         if not self.is_shared:
             return {"released": self._released}
         now = self._shared_part(self._randomness().get())
@@ -272,13 +273,13 @@ class IndexedSource:
             self._randomness().set(now)
 
     def forget(self, before: int) -> None:
-        """Drop what is known about the epochs before this one."""
+        """Drop the saved random states of all epochs whose number is less than `before`."""
         self._starts = {number: start for number, start in self._starts.items() if number >= before}
 
     # -- checkpoints of releases that counted samples instead of batches ---------------------------------
 
     def resume_released(self, state: dict[str, Any], name: str) -> int:
-        """Continue in the sample order of such a checkpoint, and return its epoch."""
+        """Adopt the sample order of a checkpoint from an older ftkit release, and return its epoch."""
         stream = Stream(len(self._loader.dataset), shuffle=state["shuffle"], seed=state["seed"])
         place = stream.place_of(state, name)
         epoch, offset = divmod(place.position, stream.length)
@@ -305,6 +306,6 @@ def batch_size_of(loader: Any) -> int | None:
 
 
 def _is_from_library(sampler: object) -> bool:
-    """Return whether all state of a sampler is known to be in its generator, its seed and its epoch."""
+    """Return whether a sampler is from a known library, so its only state is a generator, seed and epoch."""
     package = type(sampler).__module__.partition(".")[0]
     return package in ("torch", "accelerate", "lightning", "lightning_fabric", "builtins")

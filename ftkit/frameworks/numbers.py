@@ -15,7 +15,7 @@ _FIRST_ROUND_BYTES = 64
 
 
 def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tensor:
-    """Reduce a tensor over all processes. The operation is a sum, "max" or "min"; any other is the mean."""
+    """Reduce a tensor over all processes with "sum", "max" or "min". Any other `operation` gives the mean."""
     kind = str(operation).rpartition(".")[2].lower()
     own = tensor.detach().double().flatten().tolist()
     if kind in ("max", "min"):
@@ -84,9 +84,9 @@ def _share_bytes(manager: Manager, payload: bytes, size: int) -> list[tuple[int,
 
 
 def tell(manager: Manager, value: Any, source: int) -> Any:
-    """Broadcast a number or a bool from the process `source`; return None if it has another value.
+    """Broadcast a number or a bool from rank `source`. Return None if that rank's value has another type.
 
-    All processes must call this.
+    All processes must call this function.
     """
     kinds = (bool, int, float)
     kind = kinds.index(type(value)) if type(value) in kinds else -1

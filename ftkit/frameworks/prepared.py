@@ -30,11 +30,12 @@ from ftkit.manager import Manager, engine_of
 
 
 def refuse_ranks(manager: Manager) -> None:
-    """Refuse a replica group of several ranks, for frameworks that hold a whole model in each process."""
+    """Raise a `ConfigError` if this replica has several ranks, for adapters that cannot shard a model."""
     if manager.settings.group_world_size > 1:
         manager.shutdown()
         raise ConfigError(
-            "each process is a replica here, so start the processes with `ftkit launch --groups N` and "
+            "this replica has several processes, but each process is a replica in this ftkit integration; "
+            "start the processes with `ftkit launch --groups N` and "
             "without torchrun. To shard a model over several processes, use FtkitStrategy(shard=True) or "
             "your own training loop"
         )
@@ -71,7 +72,7 @@ def place_to_save(manager: Manager) -> int:
 
 
 class _Optimizer(Optimizer):
-    """An optimizer whose `zero_grad` does not begin a step, so that a script may call it at the end."""
+    """An optimizer wrapper whose `zero_grad` does not begin a step, so it may be called after `step()`."""
 
     def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # as in `Optimizer`
         """Drop the gradients."""
@@ -97,7 +98,7 @@ class Prepared:
         self._num_optimizers = 0
         self._loaders: list[PreparedLoader] = []
         self._failed: list[ScheduleBefore] = []
-        """The schedules as they were when a step failed; the script steps them regardless."""
+        """Snapshots of the LR schedulers from when a step failed, used to undo later `step()` calls."""
         self._epoch = 0
         self._places: list[Any] = []
         """The loader states of a checkpoint, kept for loaders that are prepared later."""
@@ -105,9 +106,9 @@ class Prepared:
         """The objects whose state is restored if only some updates of a batch are committed."""
         self._round = Round(self.manager, lambda: self.parts)
         self.is_dealing = False
-        """Whether the latest batch was this rank's part of a step, and not one that all replicas read."""
+        """Whether the latest batch was a per-rank training batch, as opposed to an evaluation batch."""
         self.on_batch: Callable[[bool], None] = lambda repeats: None
-        """Called before the first batch of a step is drawn, with whether the last step is repeated."""
+        """Called before a step's first batch is drawn, with True if a failed step is being repeated."""
         self._has_failed = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.manager.on_abort(self._keep_schedules)
@@ -126,7 +127,7 @@ class Prepared:
     # -- called by the framework -----------------------------------------------------------------------
 
     def model(self, module: nn.Module, **ddp_options: Any) -> Replica | None:
-        """Average the module's gradients from now on, and heal it."""
+        """Average the module's gradients from now on, and include its state in healing."""
         if module in self._replicas or not any(p.requires_grad for p in module.parameters()):
             return self._replicas.get(module)
         name = f"model{len(self._replicas)}"
@@ -136,7 +137,7 @@ class Prepared:
         return self._replicas[module]
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
-        """Return an optimizer that votes before each update and is healed."""
+        """Return a wrapper that updates only after a successful commit vote, and include it in healing."""
         name = f"optimizer{self._num_optimizers}"
         self._num_optimizers += 1
         prepared = _Optimizer(self.manager, optimizer, name=name)
@@ -145,7 +146,7 @@ class Prepared:
         return prepared
 
     def schedule(self, schedule: Any) -> None:
-        """Heal a learning rate schedule, and undo its steps after a failed training step."""
+        """Include an LR scheduler in healing, and undo its `step()` calls after a failed training step."""
         name = f"schedule{len(self._schedules)}"
         self._schedules.append(schedule)
         self.parts.append(schedule)
@@ -175,7 +176,7 @@ class Prepared:
     # -- the script's loop -----------------------------------------------------------------------------
 
     def epochs(self, number: int) -> Iterator[int]:
-        """Yield the job's epochs; a replica that joins in the third epoch begins with the third."""
+        """Join the job and yield the epoch numbers below `number`, starting with the job's current epoch."""
         try:
             self.manager.__enter__().join()
         except Overtaken:  # the peers are in a later loop of the script
@@ -191,11 +192,11 @@ class Prepared:
         self.manager.average_metrics({"ended": 1.0}, by_all_ranks=True)
 
     def is_training(self) -> bool:
-        """Return whether a loop over the data trains; otherwise each replica reads all of the data."""
+        """Return whether the script is training: gradients are enabled and a model is in training mode."""
         return torch.is_grad_enabled() and self.has_model_in_training()
 
     def has_model_in_training(self) -> bool:
-        """Return whether a trained model is in training mode, or none has been prepared."""
+        """Return True if any prepared trainable model is in training mode, or if none is prepared yet."""
         return any(module.training for module in self._replicas or [nn.Identity()])
 
     def _keep_schedules(self) -> None:
@@ -203,7 +204,7 @@ class Prepared:
         self._has_failed = True
 
     def _take_back(self) -> None:
-        """Undo the scheduler steps that followed a failed step, and the other updates of its batch."""
+        """Undo the scheduler steps after a failed step, and any committed updates of the same batch."""
         for before in reversed(self._failed):
             before.restore()
         if self._round.is_partial:
@@ -243,12 +244,12 @@ class Prepared:
 
 
 class PreparedLoader(LoaderProxy):
-    """A script's loader: a training loop yields this rank's batches, and an evaluation loop all of them."""
+    """A proxy for a script's loader. It yields this rank's batches in training, and all in evaluation."""
 
     _splits: Any = None
 
     def __init__(self, prepared: Prepared, loader: Any, name: str, splits: Any = None) -> None:
-        """Wrap a loader; `Batches` describes `splits`."""
+        """Wrap a loader. `splits` has the same meaning as in `Batches`."""
         self._prepared = prepared
         self._batches = Batches(
             prepared.manager, loader, lambda _: None, name=name, splits=splits or self._splits, restarts=True
@@ -273,18 +274,18 @@ class PreparedLoader(LoaderProxy):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the last batch of the running training loop has been drawn."""
+        """Whether the current training loop has drawn its last batch from this loader."""
         return self._prepared.is_training() and self._batches.is_at_end
 
     def __len__(self) -> int:
-        """Return the number of batches of one loop."""
+        """Return the number of batches that one iteration over this loader yields."""
         if self._prepared.is_training():
             return len(self._batches)
         with unsharded(inner_loader(self._loader)):
             return len(inner_loader(self._loader))
 
     def __iter__(self) -> Iterator[Any]:
-        """Begin a step with each batch; the batches of a failed step are drawn again."""
+        """Yield batches. In training, drawing begins a step, and a failed step's batches are redrawn."""
         if not self._prepared.is_training():
             self._prepared.is_dealing = False
             yield from iterate_whole(inner_loader(self._loader))

@@ -1,4 +1,4 @@
-"""Present an object of ftkit as the data loader that it wraps."""
+"""Make ftkit's data loader wrappers look like the loaders that they wrap."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class LoaderProxy:
         return getattr(self._loader, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Assign a public attribute of the real loader on that loader, such as `worker_init_fn`."""
+        """Set an attribute. Public attributes of the wrapped loader, like `worker_init_fn`, are set there."""
         is_own = name.startswith("_") or hasattr(type(self), name)
         if is_own or not hasattr(self._loader, name):
             object.__setattr__(self, name, value)
@@ -35,7 +35,7 @@ class LoaderProxy:
 
 
 _LOADING = ("collate_fn", "generator", "num_workers", "pin_memory", "prefetch_factor", "worker_init_fn")
-"""Attributes that only take effect on the loader that loads the samples."""
+"""Attributes that must be set on the inner torch DataLoader, because they have no effect on a wrapper."""
 
 
 def inner_loader(loader: Any) -> Any:

@@ -23,7 +23,7 @@ States = dict[str, Any]
 
 
 class Randomness:
-    """The global generators, and the generators and seeds that are attributes of some objects."""
+    """Saves and restores the global random generators, and the generator and seed attributes of `owners`."""
 
     def __init__(self, owners: Iterable[object]) -> None:
         self._sources: dict[str, Any] = {"torch": torch.default_generator, "python": random}
@@ -62,7 +62,10 @@ class Randomness:
 
     @contextmanager
     def using(self, states: States) -> Iterator[None]:
-        """Draw from `states` inside the context and advance them, leaving the process's own unchanged."""
+        """Use `states` as the random states inside the context, and then restore the previous states.
+
+        On exit, `states` is updated in place to reflect the numbers that were drawn.
+        """
         outside = self.get()
         self.set(states)
         try:

@@ -1,7 +1,8 @@
-"""Undo all updates of a batch if one of them fails, in a script whose optimizers take turns, as in a GAN.
+"""Undo all optimizer updates of a batch if one fails, for scripts with several optimizers, as in a GAN.
 
-Each update has its own vote, and a replica can join only at the top of the script's loop. A batch whose
-second update fails can therefore only be repeated as a whole, from a copy of the state before its first.
+Each update has its own commit vote, but a replica can join only at the start of a loop iteration. If the
+second update fails, the whole batch must therefore be repeated, from a copy of the state before the first
+update.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ def part_of(owner: Any) -> Part:
 
 
 class Round:
-    """The state before the first update of the running batch. With one optimizer, nothing is copied."""
+    """A snapshot of the state before the current batch's first update, taken only with several optimizers."""
 
     def __init__(self, manager: Manager, parts: Callable[[], Iterable[Any]]) -> None:
-        """Watch the votes; `parts` returns the objects whose state the updates of a batch change."""
+        """Track the commit votes. `parts` returns the objects whose state is changed by optimizer updates."""
         self._engine, self._parts = engine_of(manager), parts
         self._before: list[tuple[Callable[[Any], object], Any]] = []
         self._results: set[bool] = set()
@@ -52,27 +53,27 @@ class Round:
         return len(self._results) == 2
 
     def begin(self) -> None:
-        """Copy the state if optimizers take turns; call this when the first batch of a step was drawn."""
+        """Snapshot the state if several optimizers alternate. Call after drawing a step's first batch."""
         self.end()
         if self._engine.passes.turns.has_top:
             self._before = [(load, copy.deepcopy(save())) for load, save in map(part_of, self._parts())]
 
     def undo(self) -> None:
-        """Restore the copy. All replicas that have seen the same votes do so."""
+        """Restore the snapshot. Every replica that has seen the same vote results restores its own too."""
         for load, state in self._before:
             load(copy.deepcopy(state))  # an optimizer keeps the tensors that it is given
 
     def end(self) -> None:
-        """Drop the copy."""
+        """Discard the snapshot and the recorded vote results."""
         self._before, self._results = [], set()
 
     def note_heal(self) -> None:
-        """Record that this replica has received a peer's state, to which the copy does not belong."""
+        """Record that this replica was healed, and discard the snapshot, which is now out of date."""
         self.end()
         self._was_healed = True
 
     def _agree(self) -> None:
-        """Drop all copies if a replica was healed in the middle of a batch, since it could not follow."""
+        """Discard the snapshot on all replicas if one was healed mid-batch and so has no snapshot."""
         if self._engine.highest(int(self._was_healed)):
             self.end()
         self._was_healed = False

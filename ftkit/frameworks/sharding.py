@@ -79,7 +79,7 @@ def as_rank(sharder: Any, rank: int, world_size: int) -> Iterator[None]:
 
 
 class _Recorded:
-    """One pass of a batch sampler, which can be read several times."""
+    """The batches from one iteration over a batch sampler, stored so that they can be read repeatedly."""
 
     def __init__(self, batch_sampler: Any) -> None:
         self._batches = [*batch_sampler]
@@ -119,7 +119,7 @@ def is_regular(loader: Any, sharder: Any) -> bool:
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
-    """Announce the data epoch to the objects to which the loader's framework announces it."""
+    """Call `set_epoch` on the same loader and sampler objects on which the framework would call it."""
     inner = inner_loader(loader)
     samplers = samplers_of(inner)
     if inner is not loader:  # Accelerate
@@ -135,7 +135,7 @@ def set_epoch(loader: Any, epoch: int) -> None:
 
 
 def announced_epoch(loader: Any) -> int:
-    """Return the data epoch that the script or its framework has last announced to a loader."""
+    """Return the epoch that the script or its framework last passed to the loader's `set_epoch`."""
     inner = inner_loader(loader)
     epoch = getattr(sharder_of(inner), "epoch", 0) if inner is loader else loader.iteration
     return epoch if isinstance(epoch, int) else 0

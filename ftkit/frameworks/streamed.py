@@ -20,11 +20,11 @@ from ftkit.frameworks.proxy import inner_loader, patched
 from ftkit.frameworks.randomness import GLOBAL, Randomness, States, decode, encode
 
 Split = Callable[[int], Iterator[Any]]
-"""Given a world size, yield the batches of all ranks of one epoch, step by step and rank by rank."""
+"""A function that takes a world size and yields one epoch's batches for all ranks, by step and then rank."""
 
 
 def iterate(loader: Any) -> Iterator[Any]:
-    """Return an iterator over a loader whose workers exit when this process is killed."""
+    """Return an iterator over a loader, and make its workers exit if this process is killed."""
     if not isinstance(loader, DataLoader):
         return iter(loader)
     with patched(loader, worker_init_fn=WorkerInit(loader.worker_init_fn)):
@@ -59,7 +59,7 @@ class StreamedEpoch:
         self.total: int | None = None
 
     def length(self, needed: int) -> int | None:
-        """Read `needed` batches, and return the number of all batches if the stream has ended."""
+        """Read until `needed` batches have been read. Return the epoch's length, or None if still unknown."""
         with nullcontext() if self._states is None else self._randomness.using(self._states):
             while self.total is None and self._num_read < needed:
                 if self._iterator is None:
@@ -87,7 +87,7 @@ class StreamedEpoch:
         return True
 
     def close(self) -> None:
-        """Keep the iterator, because a failed step may need it; its workers stop with its last reference."""
+        """Do nothing: a repeated step may need the iterator, whose workers stop when it is freed."""
 
 
 class StreamedSource:
@@ -103,7 +103,7 @@ class StreamedSource:
         self.is_shared = split is not None
         self.world_size = world_size
         self._now: States | None = None
-        """The private random states; they are copied from the process when they are first needed."""
+        """The stream's private copy of the global random states, or None until the copy is first needed."""
         self._starts: dict[int, States] = {}
 
     def num_steps(self, world_size: int) -> int:
@@ -131,7 +131,7 @@ class StreamedSource:
         Randomness(self._owners()).set({name: states[name] for name in states.keys() - set(GLOBAL)})
 
     def open(self, epoch: int, world_size: int) -> StreamedEpoch:
-        """Begin an epoch, or repeat the one that the peers have begun."""
+        """Begin reading an epoch. If peers have already begun the epoch, reproduce their order."""
         randomness, split = Randomness(()), self._split
         if split is None:
             return StreamedEpoch(lambda: iterate(self._loader), randomness, None)
@@ -142,7 +142,7 @@ class StreamedSource:
         return StreamedEpoch(lambda: split(world_size), randomness, self._now)
 
     def skip_epoch(self) -> None:
-        """Begin and abandon an epoch that this replica has missed, for a stream that counts its passes."""
+        """Start and abandon an iteration for a missed epoch, in case the dataset counts its iterations."""
         owners = self._owners()
         if any(hasattr(owner, "set_epoch") for owner in owners):
             return
@@ -155,7 +155,7 @@ class StreamedSource:
         """Do nothing, because the epochs own the iterators."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a peer needs to read the same order in the open epochs and in later ones."""
+        """Return the random states that a peer needs to reproduce the order of current and later epochs."""
         if not self.is_shared:
             return {}
         starts = {str(number): encode(start) for number, start in self._starts.items()}
@@ -170,5 +170,5 @@ class StreamedSource:
             self._starts = starts
 
     def forget(self, before: int) -> None:
-        """Drop what is known about the epochs before this one."""
+        """Drop the saved random states of all epochs whose number is less than `before`."""
         self._starts = {number: start for number, start in self._starts.items() if number >= before}

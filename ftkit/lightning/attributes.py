@@ -21,7 +21,7 @@ _MISSING = object()
 
 
 class ChangedAttributes:
-    """The attributes of a Trainer's module, layers, callbacks, datamodule and training datasets."""
+    """Tracks changes to plain attributes of the module, its layers, callbacks, datamodule and datasets."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -44,7 +44,7 @@ class ChangedAttributes:
         return found
 
     def load(self, state: Mapping[str, Mapping[str, Any]], *, layers: bool = True) -> None:
-        """Set the attributes that a peer has sent; those of the module's layers only if `layers` is set."""
+        """Set the attributes that a peer has sent. Skip the attributes of submodules if `layers` is False."""
         for name, owner in self._owners():
             if name in state and (layers or not name.startswith(_LAYER)):
                 vars(owner).update(state[name])
@@ -83,16 +83,17 @@ def _is_plain(value: Any) -> bool:
 
 
 def _summary(owner: Any) -> dict[str, Any]:
-    """Return the plain attributes, and `[id]` in place of each other attribute."""
+    """Return an object's attributes, with all but scalars and short tuples replaced by `[id(value)]`."""
     attributes = ((key, value) for key, value in vars(owner).items() if key not in _LIGHTNING_OWN)
     return {key: value if _is_plain(value) else [id(value)] for key, value in attributes}
 
 
 def _changes(owner: Any, before: Mapping[str, Any], *, is_layer: bool) -> dict[str, Any]:
-    """Return the plain attributes that have changed, unless they may describe an object that is not sent.
+    """Return an object's changed scalar and tuple attributes, or nothing if sending them would be unsafe.
 
-    An example is the length of a cache that a layer builds on demand. A replica that received the length
-    without the cache would never build it.
+    Sending is unsafe if they may describe another changed attribute that cannot be sent. An example is the
+    length of a cache that a layer builds on demand: a replica that received the length without the cache
+    would never build the cache.
     """
     changed = {key: value for key, value in _summary(owner).items() if before.get(key, _MISSING) != value}
     for key, value in changed.items():

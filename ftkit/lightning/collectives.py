@@ -25,14 +25,17 @@ class Collectives(Sections):
 
     @property
     def _reachable(self) -> Manager | None:
-        """The manager, if the peers are at the same point of the fit and can take part in a collective."""
+        """The manager if the peers can take part in a collective at this point of the fit, otherwise None."""
         if self.manager is None or not self.joined or self._is_outdated:
             return None
         trainer = self.lightning_module.trainer
         return None if trainer.sanity_checking or trainer.interrupted else self.manager
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Reduce a tensor over the replicas. In an evaluation each has all samples, so this is a mean."""
+        """Reduce a tensor over the replicas.
+
+        During evaluation the reduction is always the mean, because each replica has seen all samples.
+        """
         refuse_group(group)
         manager, trains = self._reachable, self.lightning_module.trainer.training
         if manager is None or not isinstance(tensor, torch.Tensor):
@@ -42,7 +45,7 @@ class Collectives(Sections):
         return reduce(manager, tensor, str(reduce_op or "sum") if trains else "mean")
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """Stack the tensors of all replicas. In an evaluation, one entry covers all samples."""
+        """Stack the tensors of all replicas. In evaluation, stack only this replica's: it saw all samples."""
         refuse_group(group)
         own = (tensor if sync_grads else tensor.detach())[None]
         if self.manager is not None and self._in_training_step:
@@ -78,7 +81,7 @@ class Collectives(Sections):
         return obj if manager is None else broadcast(manager, obj, src)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
-        """Return whether all replicas decided so, or whether any did if `all` is False."""
+        """Return whether `decision` is True on all replicas, or on any replica if `all` is False."""
         manager = self._reachable
         if manager is None:
             return decision

@@ -117,7 +117,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     @cached_property
     def _prepared(self) -> Prepared:
-        """The manager and the prepared objects; this is created when Fabric launches."""
+        """The manager with the models, optimizers and loaders. It is created when Fabric launches."""
         prepared = Prepared(shards=self._shards, **self._options.manager)
         engine_of(prepared.manager).on_quorum(self._update_rank)
         engine_of(prepared.manager).on_quorum(self._check_recovery)
@@ -174,7 +174,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return bool(self.global_rank == 0) and not engine_of(self.manager).is_left_out()
 
     def _unscale(self, optimizer: Any) -> None:
-        """Unscale the gradients, which Fabric refuses for an optimizer that accepts a scale, like ours."""
+        """Unscale the gradients, which Fabric will not do for ftkit's scale-aware optimizer wrapper."""
         scaler = getattr(self.precision, "scaler", None)
         if scaler is not None:
             scaler.unscale_(optimizer)
@@ -226,7 +226,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     """Whether Fabric's GradScaler was replaced by one that is updated only in committed steps."""
 
     def setup_optimizer(self, optimizer: Any) -> Optimizer:
-        """Wrap the optimizer so that it votes before each update."""
+        """Wrap the optimizer so that it updates only after the replicas have voted to commit the step."""
         return self._prepared.optimizer(super().setup_optimizer(optimizer))
 
     def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
@@ -255,7 +255,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return reduced
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """Stack the tensors of all replicas. In an evaluation, one entry covers all samples."""
+        """Stack the tensors of all replicas. In evaluation, stack only this replica's: it saw all samples."""
         refuse_group(group)
         own = (tensor if sync_grads else tensor.detach())[None]
         if not self._prepared.is_training():
@@ -384,7 +384,7 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         return clip_grad_norm_(self.manager, *args, **options)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return the number that rank `src` holds; for other types, the value of this group's first rank."""
+        """Broadcast a number from rank `src`. Broadcast any other type from the first rank of this group."""
         told = tell(self.manager, obj, src) if self._is_in_job else None
         self._update_rank()
         return tell_first(obj) if told is None else told

@@ -56,11 +56,11 @@ class TrainingLoaders:
         """The positions of the loaders in the checkpoint from which the fit resumes."""
 
     def begin_setup(self) -> None:
-        """Prepare for Lightning passing all loaders to `process`, again in the case of a reload."""
+        """Restart the loader count, because Lightning is about to pass every training loader to `process`."""
         self._next = 0
 
     def process(self, loader: Any) -> Batches:
-        """Return the stand-in for the next training loader."""
+        """Wrap the next training loader in a proxy that yields this replica's batches."""
         number, self._next = self._next, self._next + 1
         if number < len(self._batches):
             self._replace(number, loader)
@@ -111,7 +111,7 @@ class TrainingLoaders:
         return loader
 
     def reload(self, epoch: float) -> None:
-        """Request the loaders again as the peers did in `epoch`, unless this replica did so too."""
+        """Reload the training loaders for `epoch`, in which the peers last did so, unless already done."""
         trainer, connector = self._trainer, _connector_module(self._trainer)
         loop = trainer.fit_loop
         if not trainer.reload_dataloaders_every_n_epochs or loop._last_train_dl_reload_epoch == epoch:
@@ -130,7 +130,7 @@ class TrainingLoaders:
         loop._last_train_dl_reload_epoch = epoch
 
     def _begin_iteration(self) -> None:
-        """Check the loaders' mode, and turn off prefetching, because drawing a batch begins a step."""
+        """Reject unsupported `CombinedLoader` modes, and disable prefetching, since a draw begins a step."""
         loop = self._trainer.fit_loop
         if loop._data_fetcher is not None:
             loop._data_fetcher.prefetch_batches = 0
@@ -171,7 +171,7 @@ class TrainingLoaders:
 
     @property
     def batches(self) -> Sequence[Batches]:
-        """The stand-ins for the training loaders."""
+        """The proxies that Lightning iterates over in place of the training loaders."""
         return self._batches
 
     def state_dict(self) -> list[Any]:
@@ -186,7 +186,7 @@ class TrainingLoaders:
 
 
 def whole(trainer: Any, loader: Any) -> Any:
-    """Return an evaluation loader that yields all samples, even if the script's sampler selects one rank's.
+    """Return an evaluation loader over all samples, even if the script gave it a `DistributedSampler`.
 
     Each replica evaluates the whole dataset, so that the result does not depend on which replicas are alive.
     """

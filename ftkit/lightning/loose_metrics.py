@@ -25,14 +25,14 @@ _IS_DIVIDED = "_ftkit_is_divided"
 
 
 class _Job:
-    """The metrics' view of the latest Fabric strategy of this process."""
+    """Connects torchmetrics to the replicas of the Fabric strategy that this process created last."""
 
     latest: weakref.ref[_Job] | None = None
 
     def __init__(self, prepared: Prepared) -> None:
         self._prepared = prepared
         self._before: dict[int, MetricsBefore] = {}
-        """For each metric that the running step has updated, by id, its earlier totals."""
+        """Maps the id of each metric that was updated in the current step to its totals before the step."""
 
     @classmethod
     def running(cls) -> _Job | None:
@@ -42,7 +42,7 @@ class _Job:
         return job
 
     def count(self, metric: Any, num_updates: int) -> None:
-        """Record that a metric sets its number of updates, which it does before it changes its totals."""
+        """Record that a metric is about to be updated, and snapshot its totals in case the step fails."""
         is_divided = self._prepared.is_dealing and self._prepared.has_model_in_training()
         if is_divided and id(metric) not in self._before:
             self._before[id(metric)] = MetricsBefore([metric], {})
@@ -50,7 +50,7 @@ class _Job:
             vars(metric)[_IS_DIVIDED] = is_divided
 
     def begin_step(self, repeats: bool) -> None:
-        """Take back the updates of a failed step, whose batches are drawn again."""
+        """If a failed step is being repeated, undo its metric updates. Then discard the metric snapshots."""
         if repeats:
             for before in [*self._before.values()]:
                 before.restore()

@@ -10,10 +10,10 @@ import torch
 
 
 class SharedMetrics:
-    """The metrics of a model, connected to the other replicas.
+    """Makes the torchmetrics of a model synchronize over the replicas, by replacing their sync functions.
 
-    The functions that reach the other replicas are valid only in this process. They are removed while a
-    checkpoint is written, because the model's hyperparameters may contain the metrics.
+    The replacement functions are valid only in this process. They are removed while a checkpoint is written,
+    because the model's hyperparameters may contain the metrics.
     """
 
     def __init__(
@@ -22,7 +22,7 @@ class SharedMetrics:
         available: Callable[[], bool],
         gather: Callable[..., list[torch.Tensor]],
     ) -> None:
-        """Connect the metrics. `available` tells whether peers can be reached; `gather` gets tensors."""
+        """Install `available` as each metric's `distributed_available_fn`, and `gather` as `dist_sync_fn`."""
         found = metrics_of(model)
         self._before = [(m, m.distributed_available_fn, m.dist_sync_fn) for m in found]
         self._ours = [(m, available, gather) for m in found]

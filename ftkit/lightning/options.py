@@ -87,10 +87,10 @@ def check_processes(manager: Manager, num_devices: int, num_nodes: int) -> None:
     asked, ranks = num_devices * num_nodes, manager.settings.group_world_size
     if asked in (1, ranks) or (ranks > 1 and num_nodes == 1) or asked == ranks * manager.planned_replicas():
         return
-    advice = f"start one for each by `ftkit launch --groups {asked}`, or pass devices=1 and num_nodes=1"
+    advice = f"start the processes with `ftkit launch --groups {asked}`, or pass devices=1 and num_nodes=1"
     what = f"devices={num_devices} and num_nodes={num_nodes} ask for {asked} processes"
     if manager.settings.alone:
-        logger.warning("%s, but standalone mode trains in one: %s", what, advice)
+        logger.warning("%s, but standalone mode trains in one process: %s", what, advice)
         return
     raise ConfigError(f"{what}, but the job expects {manager.planned_replicas()} replica(s): {advice}")
 
@@ -105,12 +105,12 @@ def check_trainer(trainer: Any) -> None:
     if getattr(trainer, "_val_check_time_interval", None) is not None:
         raise ConfigError(
             "FtkitStrategy does not support a time-based val_check_interval, because each replica has its "
-            "own clock: give it in batches"
+            "own clock: set it to a number of batches"
         )
     if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
         raise ConfigError(
             "FtkitStrategy does not support training_step(dataloader_iter), because it must draw the "
-            "batches again when a step is repeated: take `batch` as the argument"
+            "batches again when a step is repeated: use training_step(batch) instead"
         )
     environment = trainer._accelerator_connector._cluster_environment_flag
     if environment is not None and not type(environment).__module__.startswith("lightning"):

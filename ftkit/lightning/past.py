@@ -24,7 +24,7 @@ fits: list[Any] = []
 
 _NAME = "lightning"
 _MOST_BYTES = 100_000
-"""Larger results are not published, because they are stored in each member's record in etcd."""
+"""The size limit for published fit results, which are stored in each replica's record in etcd."""
 
 
 def ended() -> dict[str, str]:
@@ -41,11 +41,11 @@ class Launcher:
     is_interactive_compatible = True
 
     def __init__(self, load: Callable[[Any], None], stop: type[Exception]) -> None:
-        """Store `load`, which receives a skipped fit's results or None, and `stop`, which ends a fit."""
+        """Store `load`, a callback for a skipped fit's results, and `stop`, the exception that ends a fit."""
         self._load, self._stop = load, stop
 
     def launch(self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
-        """Call the function. If it is a fit that the peers have finished, take their results and stop."""
+        """Call `function`. If it is a fit that the peers have finished, load their results instead."""
         try:
             return function(*args, **kwargs)
         except Overtaken as error:

@@ -1,6 +1,6 @@
-"""Read and move the counters of Lightning's fit loop.
+"""Read and set the progress counters of Lightning's fit loop.
 
-Replicas exchange their state between steps only. When a step is repeated, its batches are first taken off
+Replicas exchange their state only between steps. Before a step is repeated, its batches are subtracted from
 the counters, so a replica that joins at that moment receives the position before the step.
 """
 
@@ -21,7 +21,7 @@ def save_progress(trainer: Any) -> dict[str, Any]:
 
 
 def end_epoch(state: dict[str, Any]) -> None:
-    """Move a saved position to the next epoch if it lies after the last batch of its own."""
+    """Advance a saved fit loop state to the next epoch if the last batch of its epoch has completed."""
     batches, epochs = state["epoch_loop.batch_progress"], state["epoch_progress"]
     if batches["is_last_batch"] and batches["current"]["completed"] == batches["current"]["ready"]:
         batches["is_last_batch"] = False
@@ -47,10 +47,10 @@ def load_progress(trainer: Any, state: dict[str, Any]) -> None:
 
 
 def pack_scores(state: Any) -> Any:
-    """Replace scalar tensors with plain numbers.
+    """Replace the scalar tensors in a nested state with plain numbers.
 
-    Tensors are received in place, so both sides must hold the same set of them. The set of scores differs
-    between replicas, for example those of the best checkpoints.
+    Healing receives tensors in place, so the sender and the receiver must hold the same set of tensors. That
+    is not true of scores, such as those of the best checkpoints.
     """
     if isinstance(state, torch.Tensor) and state.dim() == 0:
         return {"score": state.item(), "dtype": str(state.dtype).removeprefix("torch.")}
@@ -92,10 +92,10 @@ def count_updates(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
 
 
 def set_num_batches(trainer: Any, remaining: int | None, planned: float) -> None:
-    """Set Lightning's length of this epoch, which depends on the number of replicas.
+    """Set Lightning's length of the current epoch, which depends on the number of replicas.
 
-    `remaining` batches follow the one that was just drawn; None means that the number is unknown. An epoch
-    has `planned` batches with the expected number of replicas, and infinitely many if the data is a stream.
+    `remaining` is the number of batches after the one just drawn, or None if unknown. `planned` is the
+    epoch's length with the expected number of replicas, or infinity if the data is a stream.
     """
     loop, limit = trainer.fit_loop, trainer.limit_train_batches
     fetcher = loop._data_fetcher

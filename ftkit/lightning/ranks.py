@@ -26,7 +26,7 @@ else:
 
 
 class RanksOfGroup(Base):  # type: ignore[misc]  # see above
-    """The methods that both strategies need when a replica has several processes."""
+    """A mixin for the sharded Trainer and Fabric strategies, in which a replica has several processes."""
 
     def setup_environment(self) -> None:
         """Initialize the process group of this replica group, and then create the manager."""
@@ -54,7 +54,7 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
 
 
 def tell_first(value: Any) -> Any:
-    """Return the value of this group's first process, such as the checkpoint directory."""
+    """Broadcast a value, such as the checkpoint directory, from the first process of this replica group."""
     found = [value]
     if dist.is_initialized():
         dist.broadcast_object_list(found)

@@ -66,7 +66,7 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
         return super().validation_step(*args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return the value of this group's first process; a boolean is agreed on by all replicas."""
+        """Broadcast from this group's first process. Booleans are instead broadcast across all replicas."""
         if isinstance(obj, bool) and self.joined:
             return super().broadcast(obj, src)
         return tell_first(obj)

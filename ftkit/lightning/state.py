@@ -20,7 +20,7 @@ from ftkit.runtime.state import can_be_sent
 logger = logging.getLogger(__name__)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
-"""The parts of a checkpoint that are sent separately."""
+"""The checkpoint keys that healing sends separately from the entries that checkpoint hooks add."""
 
 _UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """Attributes that ModelCheckpoint does not save. Without them a joining replica would write an extra file."""
@@ -56,11 +56,12 @@ def load_place(trainer: Any, state: Mapping[str, Any]) -> None:
 
 
 class SharedState:
-    """The state that the replicas of one fit share.
+    """Saves and loads the Trainer state that a joining replica receives during one fit.
 
-    A peer sends its state from inside an epoch. The joining replica must still run that epoch's start hooks,
-    for their side effects in its own process. The received state already includes what these hooks do to
-    the model, the optimizers and the callbacks, so it is kept in host memory and applied again afterwards.
+    A peer usually sends its state in the middle of an epoch. The joining replica must still run that epoch's
+    start hooks, for their side effects in its own process. The received state already includes the hooks'
+    changes to the model, the optimizers and the callbacks. It is therefore kept in host memory and loaded
+    again after the hooks.
     """
 
     def __init__(self, strategy: Any) -> None:
@@ -70,7 +71,7 @@ class SharedState:
         self._received: Any = None
         """A copy of the peer's state, which is kept until this replica draws its next batch."""
         self.is_behind = False
-        """Whether the state arrived after the epoch loop had begun, which may still be in an old epoch."""
+        """Whether a peer's state arrived during the epoch loop, so that the loop may be in an old epoch."""
         self._in_loop = False
         self.was_healed = False
 
@@ -103,7 +104,7 @@ class SharedState:
         }
 
     def load(self, state: Any) -> None:
-        """Apply a peer's state, and keep it until the next batch if hooks may run before then."""
+        """Load a peer's state. If epoch start hooks may still run, keep a copy to load again after them."""
         self._strategy.round.note_heal()
         self.was_healed, self.is_behind = True, self._in_loop and state["in_epoch"]
         self._received = _host_copy(state) if state["in_epoch"] else None
@@ -120,7 +121,7 @@ class SharedState:
             loop._restart_stage = "restarted_mid_epoch"  # Lightning then skips the epoch's start hooks
 
     def follow(self) -> None:
-        """Move to the peers' position when a step has begun; this does nothing unless a state has arrived."""
+        """At the start of a step, move the fit loop to the peers' position if a peer's state has arrived."""
         state, trainer = self._received, self._trainer
         if state is None:
             return
@@ -150,7 +151,11 @@ class SharedState:
         self._load_trainer(self._received, final=True)
 
     def _load_tensors(self, state: Any, *, final: bool) -> None:
-        """Load the model and the optimizers. Unless `final` is set, a hook may yet replace an optimizer."""
+        """Load the model and the optimizers.
+
+        Optimizer types that differ from the peers' are an error only if `final` is set, because until then a
+        hook may still replace an optimizer.
+        """
         strategy = self._strategy
         strategy.lightning_module.load_state_dict(state["model"])
         ours = [type(optimizer.optimizer).__name__ for optimizer in strategy.states]
@@ -161,7 +166,7 @@ class SharedState:
         elif final:
             raise JobMismatch(
                 f"the peers train with the optimizers {theirs}, but this replica has {ours}. A hook that "
-                "replaces an optimizer must also do so in later epochs: test `current_epoch >= n`"
+                "replaces an optimizer must also do so in later epochs; guard it with `current_epoch >= n`"
             )
         strategy.precision_plugin.load_state_dict(state["precision"])
         for (initial, live), saved in zip(_lottery_tickets(self._trainer), state["unpruned"], strict=True):
@@ -189,9 +194,11 @@ class SharedState:
 
 @contextmanager
 def _fixed_structure(trainer: Any) -> Iterator[None]:
-    """Keep hooks from changing the structure again, because the heal has already restored that of the peers.
+    """Discard the submodules, parameters, buffers and parameter groups that hooks add within the context.
 
-    New submodules are kept only if a hook has also built a new optimizer, which holds their parameters.
+    Healing has already restored the peers' model structure, so the hooks must not change it again. The
+    changes to the model are kept only if a hook has also built a new optimizer, which holds the new
+    parameters.
     """
     optimizers = list(trainer.optimizers)
     tables = [(m._modules, m._parameters, m._buffers) for m in trainer.lightning_module.modules()]
@@ -221,7 +228,7 @@ def _host_copy(state: Any) -> Any:
 
 
 def _lottery_tickets(trainer: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield each initial weight that ModelPruning keeps in order to reset to it, with the live parameter."""
+    """Yield (initial weight, live parameter) for each weight that `ModelPruning` has saved for resetting."""
     for callback in trainer.callbacks:
         for layer in (getattr(callback, "_original_layers", None) or {}).values():
             for index, name in layer["names"]:
@@ -253,9 +260,9 @@ def _sendable(parts: Mapping[str, Any], what: str) -> dict[str, Any]:
 
 
 def _save_hooks(trainer: Any) -> dict[str, Any]:
-    """Return what the checkpoint hooks of the module, the datamodule and the callbacks would write.
+    """Return the checkpoint entries that the hooks of the module, datamodule and callbacks would write.
 
-    Hyperparameters are sent only if they can be; each replica has built the same ones.
+    Hyperparameters that cannot be serialized are left out silently, because all replicas have the same ones.
     """
     checkpoint = _checkpoint(trainer)
     found = {name: progress.pack_scores(part) for name, part in checkpoint.items() if name not in _KNOWN}
@@ -268,7 +275,7 @@ def _save_hooks(trainer: Any) -> dict[str, Any]:
 
 
 def _checkpoint(trainer: Any) -> dict[str, Any]:
-    """Return Lightning's checkpoint, or nothing if a hook fails, as it may before the first step."""
+    """Return Lightning's checkpoint dict, or `{}` if a hook raises, as it may before the first step."""
     try:
         found: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
     except Exception as error:  # a user's hook may raise anything

@@ -56,9 +56,9 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._substitute: tuple[Any, ...] | None = None
         """The arguments that replace Lightning's in `training_step`, for the rest of the batch."""
         self._stepped: list[int] = []
-        """With manual optimization: for each update in the current batch, the batches that it has used."""
+        """With manual optimization: how many batches each optimizer step in this `training_step` has used."""
         self._spans_epochs = False
-        """With manual optimization: whether the running step has accumulated batches of an earlier epoch."""
+        """With manual optimization: whether the current step includes gradients from an earlier epoch."""
         self._failed: list[ScheduleBefore] = []
         """With manual optimization: the schedulers as they were when a step was dropped."""
 
@@ -75,7 +75,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
         return self._wrappers
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Accumulate locally; with automatic optimization only the pass inside `optimizer_step` averages."""
+        """Prepare for a batch. With automatic optimization, defer gradient averaging to `optimizer_step`."""
         super().on_train_batch_start(batch, batch_idx)
         self._accumulates = self.lightning_module.automatic_optimization
         self._substitute = None
@@ -116,7 +116,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
     def optimizer_step(
         self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
-        """Vote between the last backward pass and the update, and repeat the step until it is committed."""
+        """Hold the commit vote between backward and the update, and repeat the step until it is committed."""
         update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
         automatic = self.lightning_module.automatic_optimization
         while True:
@@ -175,7 +175,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
     # -- repeating a step ------------------------------------------------------------------------------
 
     def _begin_again(self) -> None:
-        """Take the failed step off Lightning's counters, and begin it again with the current replicas."""
+        """Subtract the failed step from Lightning's counters, and restart it with the current replicas."""
         assert self.manager is not None, "a step was voted on"
         trainer = self.lightning_module.trainer
         count_batches(trainer, begun=-self._num_batches, ended=1 - self._num_batches)
@@ -199,7 +199,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
         return arguments
 
     def _repeat_accumulation(self, optimizer: Any, closure: Callable[[], Any]) -> None:
-        """Repeat all batches of an automatic step but the last, which Lightning's `closure` will run."""
+        """Rerun all batches of a failed step except the last, which Lightning's `closure` will run."""
         trainer = self.lightning_module.trainer
         loop = trainer.fit_loop.epoch_loop
         self._begin_again()
@@ -247,7 +247,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
         return [*trained, *self.loaders.batches]
 
     def _undo_updates(self) -> None:
-        """Return to the top of `training_step`, before the updates that it has already made."""
+        """Undo the optimizer updates that the current `training_step` has made, so that it can run again."""
         assert self.manager is not None, "a step was voted on"
         engine_of(self.manager).passes.turns.restart()
         if self._stepped:
@@ -256,7 +256,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
             self._num_batches = self._stepped[0]
 
     def _drop(self, optimizer: Any) -> None:
-        """Drop a manual step that cannot be repeated, and undo the scheduler steps that follow it."""
+        """Give up on a failed manual optimizer step, and arrange to undo the scheduler steps after it."""
         logger.warning("an update of %s has failed and cannot be repeated", type(optimizer).__name__)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         self._failed += [ScheduleBefore(s) for s in schedulers if s.optimizer is optimizer]

@@ -28,7 +28,7 @@ from ftkit.manager import Manager, engine_of
 
 
 class ReplicaStrategy(Steps, Collectives):
-    """What ftkit adds to Lightning's strategy for a single device."""
+    """The methods that turn Lightning's `SingleDeviceStrategy` into one replica of a fault tolerant job."""
 
     _stop: type[Exception]
     """Lightning's exception that ends a fit as if it had finished."""
@@ -94,7 +94,7 @@ class ReplicaStrategy(Steps, Collectives):
 
     @property
     def _is_outdated(self) -> bool:
-        """Whether the peers have gone on, so that Lightning's loops on this replica are in the past."""
+        """Whether this replica has fallen behind its peers, so that its loop position is out of date."""
         return self.manager is not None and (self._shared.is_behind or engine_of(self.manager).is_left_out())
 
     # -- one fit -------------------------------------------------------------------------------------
@@ -103,7 +103,7 @@ class ReplicaStrategy(Steps, Collectives):
         self._launcher = past.Launcher(self._skip_fit, self._stop)
 
     def _skip_fit(self, state: Any) -> None:
-        """Take over the results of a fit that the peers have finished, and write nothing."""
+        """Load the results of a fit that the peers have finished, and disable logging and saving here."""
         self.global_rank, self.world_size = 1, 2
         tell_rank(self.global_rank)
         if state is not None:
@@ -185,7 +185,7 @@ class ReplicaStrategy(Steps, Collectives):
             )
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Split the training data across the replicas; each replica evaluates on all of the other data."""
+        """Split a training loader across the replicas. Make an evaluation loader cover its whole dataset."""
         trainer = self._trainer
         if trainer.state.fn != "fit" or not trainer.training or self.manager is None:
             return dataloader if trainer.predicting else whole(trainer, dataloader)
@@ -206,7 +206,7 @@ class ReplicaStrategy(Steps, Collectives):
             self._shared.enter_epoch()
 
     def _follow(self) -> None:
-        """Apply a state that has arrived and update the rank; called when a batch has begun its step."""
+        """Apply any state received from a peer, and update the rank. Called for each training batch."""
         self.joined = True
         self._shared.follow()
         self._update_rank()

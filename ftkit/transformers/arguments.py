@@ -28,7 +28,9 @@ def check_training_arguments(args: Any) -> None:
         )
     optimizer = str(getattr(args.optim, "value", args.optim))
     if optimizer.endswith(("layerwise", "lomo")):
-        raise refuse(f"optim={optimizer!r}", "it updates weights during the backward pass, before the vote")
+        raise refuse(
+            f"optim={optimizer!r}", "it updates weights in the backward pass, before the commit vote"
+        )
     if getattr(args, "use_vllm", False) and getattr(args, "vllm_mode", None) == "server":
         raise refuse("vllm_mode='server'", "the server is tied to one main process, which may be lost")
     check_backend("ddp_backend", args.ddp_backend, args.device)

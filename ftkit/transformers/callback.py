@@ -1,7 +1,7 @@
-"""Attach ftkit to a Trainer through a callback.
+"""Attach ftkit to a Hugging Face Trainer through a callback.
 
-Where the Trainer calls no callback, methods that a subclass would override are wrapped on the instance.
-During `train()`, the wrappers forward to a `Run`.
+Some Trainer methods have no callback hook, so the callback wraps them on the Trainer instance. During
+`train()`, these wrappers forward to a `Run` object.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ftkit.transformers.run import WRAPPED, Run
 logger = logging.getLogger(__name__)
 
 _SECTIONS = {"evaluate": "evaluation", "predict": "evaluation", "_save_checkpoint": "saving"}
-"""The slow methods of the Trainer, with the names of their sections."""
+"""Maps each slow Trainer method to the `Manager.section` in which it runs, so it is not taken for a hang."""
 
 
 class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types that mypy could follow
@@ -121,7 +121,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().end_step(control)
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Forget the epoch number, which the next step determines."""
+        """Reset the tracked epoch number. It is recomputed from `global_step` after the next step."""
         self._running().begin_epoch()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -1,4 +1,4 @@
-"""Write the Trainer's checkpoints so that a crash during a save loses nothing, and find those to resume."""
+"""Write the Trainer's checkpoints in a crash-safe way, and find the checkpoints to resume from."""
 
 from __future__ import annotations
 
@@ -79,9 +79,10 @@ def _rotate(newest: Path, limit: int, best: str | None) -> None:
 
 
 def candidates(given: Any, output_dir: str) -> list[Path]:
-    """Return the finished checkpoints to try for `resume_from_checkpoint=given`, with the newest first.
+    """Return the complete checkpoints to try for `resume_from_checkpoint=given`, with the newest first.
 
-    With True the list may be empty, because a restarted job runs the same script as at its first start.
+    If `given` is True and no checkpoint exists, the list is empty. This is not an error, because a job runs
+    the same script on its first start and on every restart.
 
     Raises:
         ValueError: the given folder does not exist.
@@ -103,7 +104,7 @@ def candidates(given: Any, output_dir: str) -> list[Path]:
             logger.warning("skipping the checkpoint %s, which was not written to the end", folder)
         found += usable[:1]
     if not found:
-        logger.warning("there is no checkpoint to resume: training starts at step 0, or joins its peers")
+        logger.warning("there is no checkpoint to resume: this replica starts at step 0 or heals from a peer")
     return found
 
 

@@ -18,9 +18,10 @@ _METHODS = ("gather", "reduce", "pad_across_processes", "wait_for_everyone")
 
 @contextmanager
 def routed(trainer: Any, processes: Processes) -> Iterator[None]:
-    """Replace the methods of the trainer's accelerator, and the functions that its modules have imported.
+    """Within the context, make the trainer's Accelerate collectives run over the replicas.
 
-    TRL imports `gather` and `gather_object` from `accelerate.utils` and mixes them with the methods.
+    This patches the methods of `trainer.accelerator`. It also patches the functions that the trainer's
+    modules have imported from `accelerate.utils`, because TRL calls `gather` and `gather_object` that way.
     """
     functions = {
         "gather": processes.gather,

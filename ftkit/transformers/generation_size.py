@@ -1,7 +1,8 @@
 """Divide TRL's `generation_batch_size` among the replicas, as TRL divides it among the ranks of DDP.
 
-The config derives `steps_per_generation` from it, or the reverse, for a single process. It does not record
-which of the two the script has set, so importing this module makes `TrainingArguments` record that.
+A TRL config derives `steps_per_generation` from `generation_batch_size`, or the reverse, assuming a single
+process. The config does not record which of the two the script has set, so importing this module patches
+`TrainingArguments` to record the script's value.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ TrainingArguments.__post_init__ = _record_and_post_init
 
 
 def divide_generation_batch(args: Any, replicas: int) -> None:
-    """Set a config to one replica's part of the generation batch.
+    """Reduce `args.generation_batch_size` to one replica's share, and adjust `steps_per_generation`.
 
     Raises:
-        ConfigError: the replicas cannot divide the batch, or it is unknown which setting the script has made.
+        ConfigError: the batch is not divisible among the replicas, or it is unknown which of the two settings
+            the script has set.
     """
     if not hasattr(args, "steps_per_generation"):
         return

@@ -32,7 +32,9 @@ def generates(trainer: Any) -> bool:
 
 
 class PromptBatches:
-    """This replica's batches of prompts. The position moves when a step is committed, and is healed.
+    """Yields this replica's batches of prompts. The data position advances when a step is committed.
+
+    A joining replica receives the position from its peers.
 
     Args:
         manager: the manager of this replica.
@@ -48,7 +50,7 @@ class PromptBatches:
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
         self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
         self._committed = {"epoch": 0, "first": 0, "count": 0}
-        """The data epoch, the index of rank 0's prompts in that epoch, and the micro-batches so far."""
+        """The committed position: the epoch, the index of rank 0's prompts, and the micro-batch count."""
         self._position = dict(self._committed)
         self._reader: Iterator[Any] = iter(())
         self._reader_epoch, self._num_read = -1, 0
@@ -58,7 +60,7 @@ class PromptBatches:
         self._completions: list[bytes] = []
         """The encoded completions of each rank, if the next step trains on them too."""
         self._new_completions: list[bytes] | None = None
-        """The completions that the running step has generated and shared."""
+        """The encoded completions of each rank that were generated in the current step, or None."""
         self._must_restore = self._has_generated = False
         manager.register_state_dict_fn("data", self._load_live_state, self._live_state)
         manager.on_vote(self._share_completions)
@@ -72,7 +74,7 @@ class PromptBatches:
         return len(self._loader) // self._repeats // replicas * self._repeats
 
     def __iter__(self) -> PromptBatches:
-        """Continue at the position of the job."""
+        """Return this object, which continues from the job's current data position."""
         return self
 
     def __next__(self) -> Any:
@@ -100,7 +102,7 @@ class PromptBatches:
         return copy.deepcopy(batch)  # the trainer adds fields to the rows
 
     def _batch(self, epoch: int, index: int) -> Any:
-        """Return a batch of prompts, or None if the epoch has fewer."""
+        """Return the prompt batch at `index` in `epoch`, or None if the epoch ends before that index."""
         while self._reader_epoch < epoch:
             self._reader_epoch, self._num_read = self._reader_epoch + 1, 0
             if hasattr(self._loader, "set_epoch"):
@@ -131,7 +133,7 @@ class PromptBatches:
         self._is_seeded = True
 
     def _share_completions(self) -> None:
-        """Copy new completions to all replicas if later steps need them, so that they outlive a replica."""
+        """Send new completions to all replicas if later steps need them, in case this replica fails."""
         if self._has_generated and self._position["count"] % self._repeats:
             self._new_completions = self._processes.exchange(_encode(self._trainer._buffered_inputs))
 
@@ -167,7 +169,7 @@ class PromptBatches:
         return dict(self._committed)
 
     def load_state_dict(self, state: Any) -> None:
-        """Continue at a position."""
+        """Continue from a data position that `state_dict` has returned."""
         if "count" not in state:  # older checkpoints hold the number of batches read in the epoch
             count = self._trainer.state.global_step * self._trainer.args.gradient_accumulation_steps
             state = {"epoch": 0, "first": state.get("read", 0) // self._repeats, "count": count}

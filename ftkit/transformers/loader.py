@@ -22,11 +22,11 @@ from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
 
 _STEPS_AT_END_OF_DATA = Version(transformers.__version__) >= Version("5.27.1")
-"""Whether the Trainer steps wherever its data ends an epoch, and not only where it expects the end."""
+"""Whether this transformers version runs an optimizer step when the loader ends earlier than expected."""
 
 
 class EpochLoader(LoaderProxy):
-    """The Trainer's view of this replica's batches. Other attributes are those of the real loader."""
+    """The loader that the Trainer sees. It yields this replica's batches and proxies the real loader."""
 
     def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
         self._manager, self._trainer, self._processes = manager, trainer, processes
@@ -46,24 +46,25 @@ class EpochLoader(LoaderProxy):
         self._num_drawn = 0
         """How many batches the running step has drawn."""
         self._is_at_end = False
-        """Whether the last batch was the last one of a pass over the data."""
+        """Whether the most recently drawn batch reached the end of the dataset."""
 
     @property
     def total_batch_size(self) -> int:
-        """The samples in one batch of all planned replicas together."""
+        """The per-replica batch size summed over the planned number of replicas."""
         replicas = 1 if self._trainer.accelerator.split_batches else self._manager.planned_replicas()
         return int(self._trainer._train_batch_size * replicas)
 
     def set_epoch(self, epoch: int) -> None:
-        """Ignore the epoch of this replica's loop: the sampler and the dataset get the job's data epoch."""
+        """Do nothing, because the sampler and the dataset follow the job's epoch, not the Trainer's."""
 
     def _follow(self, remaining: int | None) -> None:
         self._is_at_end = remaining == 0
 
     def __len__(self) -> int:
-        """Return the batches of an epoch, as if its last step had as many as the other steps.
+        """Return the number of batches per epoch, rounded up to whole steps in newer transformers.
 
-        The Trainer would shorten the last step of this replica's loop, which a joiner began in mid-epoch.
+        Without rounding, the Trainer would shorten the last step of its own loop. On a replica that joined in
+        mid-epoch, that step is not the last step of the job's epoch.
         """
         if self._num_batches is None:
             raise TypeError("the dataset has no length")
@@ -93,7 +94,7 @@ class EpochLoader(LoaderProxy):
         self._num_drawn = 0
 
     def __iter__(self) -> Iterator[Any]:
-        """Continue at the position of the job."""
+        """Return this object, which continues from the job's current data position."""
         return self
 
     def __next__(self) -> Any:

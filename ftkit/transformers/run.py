@@ -1,7 +1,7 @@
-"""Make one call of `Trainer.train()` follow ftkit's steps.
+"""Run one call of `Trainer.train()` as a sequence of fault tolerant steps.
 
-The vote is cast right after the last backward pass of a step. A step that is not committed is repeated
-there, so the Trainer clips, updates and counts only gradients that all replicas have committed.
+The replicas vote on committing a step right after its last backward pass. If the vote fails, the step is
+repeated at once, so the Trainer only clips, applies and counts gradients that all replicas have committed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
 
 _SAVE_ATTEMPTS = 3
-"""How many writers may be lost during the save of one checkpoint before it is skipped."""
+"""How often saving a checkpoint is attempted if the replica that writes it keeps being lost."""
 
 
 class Run:
@@ -57,7 +57,7 @@ class Run:
     # -- before training ---------------------------------------------------------------------------------
 
     def train(self, train: Callable[[str | None], Any], resume: Any) -> Any:
-        """Train from the newest checkpoint that can be loaded, or without one."""
+        """Call `train` with the newest checkpoint that can be loaded, or with None if none can be."""
         args = self._trainer.args
         divide_generation_batch(args, self._manager.planned_replicas())
         args.ignore_data_skip = True  # the loader continues by itself
@@ -77,7 +77,7 @@ class Run:
             args.ignore_data_skip = not self._resumes_data
 
     def get_train_dataloader(self, method: Method) -> Any:
-        """Give the Trainer this replica's batches. A callback that asks later gets the whole dataset."""
+        """Return a loader of this replica's batches. Once training has begun, return a loader of all data."""
         if self._has_begun:
             return self.as_single_process(method)
         if not self._has_loader:
@@ -86,7 +86,7 @@ class Run:
         return self._loader
 
     def load_rng_state(self, method: Method, checkpoint: str | None) -> None:
-        """Restore the random number generators. Training can continue without them."""
+        """Restore the random number generators from a checkpoint. If that fails, only log a warning."""
         try:
             self.as_single_process(method, checkpoint)
         except Exception as error:  # torch.load raises errors of any type
@@ -121,7 +121,10 @@ class Run:
         return method(*args, **kwargs)
 
     def training_step(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        """Run a forward and a backward pass. After the last one of a step, vote until it is committed."""
+        """Run the forward and backward pass of one micro-batch.
+
+        After the last micro-batch of a step, hold the commit vote, and repeat the step until it is committed.
+        """
         if not self._trainer.accelerator.sync_gradients:
             with self._replica.no_sync():
                 return method(*args, **kwargs)
@@ -163,11 +166,12 @@ class Run:
         method(inputs if repeated is None else repeated)
 
     def check_committed(self) -> None:
-        """Refuse an update that the replicas have not voted on."""
+        """Raise a `ConfigError` if the optimizer is about to update without a successful commit vote."""
         if not self._engine.step.committing:
             raise ConfigError(
-                "the Trainer is about to update without a vote: each step must end in trainer.training_step, "
-                "and no other training pass may follow it. Override training_step in a subclass instead of "
+                "the Trainer is about to update the weights, but the replicas have not voted to commit the "
+                "step; run the last backward pass of each step inside trainer.training_step, where the vote "
+                "is held. Override training_step in a subclass instead of "
                 "assigning it after the Trainer was constructed"
             )
 
@@ -176,7 +180,10 @@ class Run:
         self._manager.finish_step()
 
     def end_step(self, control: Any) -> None:
-        """End the epoch where the other replicas do, since a joiner's loop counts from its own start."""
+        """Update the epoch from `global_step`, and end the epoch at the same step as the other replicas.
+
+        The Trainer's own count would be wrong on a replica that joined in mid-epoch.
+        """
         loader, state = self._loader, self._trainer.state
         self._choose_writer()
         self._warn_of_extra_passes()
@@ -194,11 +201,11 @@ class Run:
             self._has_warned = warn_of_passes(args.num_train_epochs, replicas, planned)
 
     def begin_epoch(self) -> None:
-        """Forget the epoch number, which the next step determines."""
+        """Reset the tracked epoch number. It is recomputed from `global_step` after the next step."""
         self._epoch = None
 
     def end_epoch(self, control: Any) -> None:
-        """Skip what is due at an epoch's end if this replica was suspended while its peers passed it."""
+        """Skip end-of-epoch logging, evaluation and saving if the peers are already in a later epoch."""
         if self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop:
             control.should_log = control.should_evaluate = control.should_save = False
 
@@ -229,7 +236,7 @@ class Run:
                 break
 
     def find_best_checkpoint(self) -> None:
-        """Set `best_model_checkpoint` on all replicas, which the Trainer does only on the writer."""
+        """Set `best_model_checkpoint` on every replica, since the Trainer sets it only where it saves."""
         state = self._trainer.state
         best = checkpoints.folder_of(self._trainer.args, state.best_global_step or 0)
         if checkpoints.is_finished(best):  # the best evaluation may be one after which nothing was saved
@@ -240,7 +247,7 @@ class Run:
         self._average({"ended": 1.0})
 
     def _average(self, numbers: dict[str, float]) -> dict[str, float]:
-        """Average numbers between two steps, and choose another writer if the current one was lost."""
+        """Average numbers over the replicas between steps, and choose anew which replica logs and saves."""
         if not self._engine.is_left_out():  # an excluded replica has no peers until its next step
             numbers = self._manager.average_metrics(numbers)
         self._choose_writer()
@@ -265,7 +272,7 @@ WRAPPED: dict[str, Method] = {
     "_load_rng_state": Run.load_rng_state,
     "_save_checkpoint": Run.save_checkpoint,
 }
-"""The Trainer's methods that a run wraps. Each wrapper gets the original method as its first argument."""
+"""Maps Trainer method names to the `Run` methods that wrap them and receive the original method."""
 
 
 def warn_of_passes(epochs: float, replicas: int, planned: int) -> bool:

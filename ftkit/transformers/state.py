@@ -1,8 +1,8 @@
-"""Collect everything of a Trainer that a joining replica needs, and load it.
+"""Collect the Trainer state that a joining replica needs, and load that state on the joining replica.
 
-Besides the model, the optimizer and the schedule, that is the state that the Trainer and its callbacks keep
-in attributes: other models (reference, teacher, reward, EMA), objects with a `state_dict`, tensors, and
-numbers that have changed since training began.
+The state consists of the model, the optimizer, the scheduler, and certain attributes of the Trainer and its
+callbacks: other models (reference, teacher, reward, EMA), objects with a `state_dict`, tensors, and numbers
+that have changed since training began.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LOCAL_FIELDS = (
     "trial_name",
     "trial_params",
 )
-"""The fields of `TrainerState` that describe one replica."""
+"""The fields of `TrainerState` that are specific to each replica, and are therefore not copied in healing."""
 
 _LOCAL_ATTRIBUTES = frozenset(
     {
@@ -46,7 +46,7 @@ _LOCAL_ATTRIBUTES = frozenset(
         "current_gradient_accumulation_steps",
     }
 )
-"""The attributes of the Trainer and of TRL's trainers that describe one replica."""
+"""Attributes of the Trainer (including TRL's) that are specific to each replica and not copied in healing."""
 
 _ADALORA_SCORES = ("ipt", "exp_avg_ipt", "exp_avg_unc")
 """The importance scores that AdaLoRA keeps outside the model's state dict."""
@@ -146,7 +146,7 @@ class TrainerParts:
         return self._trainer.args.device
 
     def _callbacks(self) -> Iterator[tuple[str, Any]]:
-        """Yield each callback with a name that does not depend on the order of different classes."""
+        """Yield each callback with a name such as `MyCallback[0]`, numbered separately for each class."""
         seen: Counter[str] = Counter()
         for callback in self._trainer.callback_handler.callbacks:
             kind = type(callback).__name__
@@ -186,7 +186,7 @@ class TrainerParts:
         return {name: value for name, value in self._attributes() if type(value) in (int, float)}
 
     def _objects(self) -> dict[str, Any]:
-        """Return the models and other objects with a state dict that are kept alongside the main ones."""
+        """Return the extra models and other stateful objects that the Trainer or a callback holds."""
         trainer = self._trainer
         main = (trainer.model_wrapped, trainer.optimizer, self._optimizer.optimizer, trainer.lr_scheduler)
         seen = {id(part) for part in (*main, *trainer.model.modules())}
@@ -211,7 +211,7 @@ class TrainerParts:
         return states
 
     def _scores(self) -> dict[str, Any]:
-        """Return AdaLoRA's scores and rank pattern. It replaces their tensors, so shallow copies suffice."""
+        """Return shallow copies of AdaLoRA's scores and rank pattern. AdaLoRA never changes them in place."""
         allocator = getattr(self._trainer.model, "rankallocator", None)
         if allocator is None:
             return {}
@@ -226,7 +226,7 @@ class TrainerParts:
 
 
 def _has_state(value: object) -> bool:
-    """Return whether a value has a state dict. Datasets and loaders have one too, but it is not shared."""
+    """Return whether a value has a state dict to heal. Datasets, loaders and the manager are excluded."""
     if isinstance(value, Manager) or (isinstance(value, Iterable) and not isinstance(value, nn.Module)):
         return False
     return all(callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict"))

@@ -88,7 +88,7 @@ def test_lightning_refuses_unsupported_options(caplog: pytest.LogCaptureFixture)
         fit(callbacks=[LearningRateFinder()])
     _, trainer = fit(max_time={"hours": 1}, devices=2)
     assert trainer.global_step == 32
-    assert "start one for each by `ftkit launch --groups 2`" in caplog.text
+    assert "start the processes with `ftkit launch --groups 2`" in caplog.text
 
 
 @pytest.mark.slow
