@@ -15,9 +15,11 @@ from ftkit.manager import Manager, engine_of
 
 
 class GradScaler(torch.amp.GradScaler):
-    """A version of torch's GradScaler whose scale is healed and changes only after committed steps.
+    """A version of torch's GradScaler that keeps the loss scale equal on all replicas.
 
-    Infinities in a step that was not committed may come from a failed all-reduce and differ between replicas.
+    A joining replica receives the scale from its peers, and the scale changes only after committed steps.
+    Infinities in a step that was not committed are ignored, because they may come from a failed all-reduce
+    and differ between replicas.
 
     Args:
         manager: the manager of this replica.
@@ -53,12 +55,16 @@ class GradScaler(torch.amp.GradScaler):
         self._committed = committed
 
     def _is_committed(self) -> bool:
-        """Return whether the last vote has succeeded; the commit hook waits for the last optimizer."""
+        """Return whether the last commit vote succeeded.
+
+        With several optimizers, the commit hook runs only after the last one has stepped, so the result of
+        the vote is also checked directly.
+        """
         updates = self._passes.updates
         return self._committed or (updates.is_incomplete and updates.committed)
 
     def _forget(self) -> None:
-        """Reset the per-step records after an abandoned step, whose gradients may have been unscaled."""
+        """Make the scaler forget an abandoned step, in which `unscale_` may already have been called."""
         self._lost = False
         if self.is_enabled() and self._scale is not None:
             super().update(self.get_scale())
@@ -74,7 +80,10 @@ class GradScaler(torch.amp.GradScaler):
         self._passes.updates.mark_averaged()
 
     def step(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> float | None:
-        """Let the optimizer vote, and update the parameters unless the averages contain an infinity."""
+        """Call the optimizer's `step`, which holds the commit vote and updates the parameters.
+
+        The update is skipped if the averaged gradients contain an infinity or NaN.
+        """
         self._passes.end()
         result = super().step(optimizer, *args, **kwargs)
         self._lost = self._lost or not self._is_committed()

@@ -12,7 +12,7 @@ BUCKET_BYTES = 25 * 2**20
 """The default bucket size, as in torch."""
 
 FIRST_BUCKET_BYTES = 2**20
-"""The first bucket is small, so that communication begins early. This is also torch's default."""
+"""The size of the first bucket, which is small so that communication begins early, as in torch."""
 
 
 def plan_buckets(
@@ -22,11 +22,12 @@ def plan_buckets(
     cap: int = BUCKET_BYTES,
     first_cap: int = FIRST_BUCKET_BYTES,
 ) -> list[list[int]]:
-    """Group parameters of `sizes` bytes into buckets of one kind each, and return their indices.
+    """Group parameters into buckets, and return the parameter indices of each bucket.
 
-    Gradients are expected to arrive in reverse order. A bucket holds consecutive parameters of one kind
-    (dtype and device), and is closed once it holds `cap` bytes. The buckets are returned in the order in
-    which they are expected to be complete.
+    `sizes` gives each parameter's size in bytes, and `kinds` its dtype and device. A bucket holds consecutive
+    parameters of one kind, and is closed once it holds `cap` bytes (`first_cap` for the first bucket of a
+    kind). Gradients are expected to arrive in reverse parameter order, and the buckets are returned in the
+    order in which they are expected to be complete.
     """
     closed: list[list[int]] = []
     opened: dict[Hashable, list[int]] = {}

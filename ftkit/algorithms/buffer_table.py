@@ -14,7 +14,7 @@ from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_st
 from ftkit.runtime.digest import checksum
 
 _SMALL_BYTES = 4096
-"""So many leading bytes of each CPU buffer are compared in every step, which takes under a microsecond."""
+"""How many leading bytes of each CPU buffer are compared in every step (in under a microsecond)."""
 
 
 class Slot(NamedTuple):
@@ -26,17 +26,17 @@ class Slot(NamedTuple):
 
     @property
     def is_statistic(self) -> bool:
-        """Whether it is a running statistic of BatchNorm, which a training forward pass does not read."""
+        """Whether the buffer is a running statistic, as in BatchNorm, which training does not read."""
         return keeps_running_statistics(self.module)
 
     @property
     def is_small(self) -> bool:
-        """Whether a copy of it in every step costs next to nothing."""
+        """Whether the buffer is small enough to be copied in every step at negligible cost."""
         return self.tensor.is_cpu and self.tensor.nbytes <= _SMALL_BYTES
 
 
 class Mark(NamedTuple):
-    """What a buffer looked like at one moment."""
+    """A fingerprint of a buffer at one moment, which is used to detect later changes."""
 
     tensor: torch.Tensor
     shape: torch.Size
@@ -45,7 +45,7 @@ class Mark(NamedTuple):
 
     @classmethod
     def of(cls, tensor: torch.Tensor) -> Mark:
-        """Record a buffer, which reads all of its memory."""
+        """Return the fingerprint of a buffer. Computing the checksum reads the whole buffer."""
         return cls(tensor, tensor.shape, _stamp(tensor), checksum([tensor]))
 
     def matches(self, tensor: torch.Tensor) -> bool:
@@ -80,7 +80,11 @@ class Backup:
     """Copies of some buffers from before the first forward pass of a step."""
 
     def __init__(self, slots: Mapping[str, Slot], *, unknown: Set[nn.Module] = frozenset()) -> None:
-        """Copy the buffers; the `unknown` modules may turn out to change theirs only once."""
+        """Copy the buffers in `slots`.
+
+        `unknown` lists the modules that are not known to change their buffers in every step, and that may
+        instead be initializing them once.
+        """
         self._copies = [(slot, slot.tensor.detach().clone()) for slot in slots.values()]
         self._scalars = {
             slot.module: _scalars(slot.module) for slot in slots.values() if not slot.is_statistic
@@ -88,10 +92,10 @@ class Backup:
         self._unknown = unknown
 
     def restore(self) -> None:
-        """Put the buffers back as they were.
+        """Restore the buffers from the copies.
 
-        A module may initialize or resize a buffer and record that in a Python attribute. Such a module is
-        left alone, because restoring only its buffers would make it inconsistent.
+        A module may initialize or resize a buffer and record that in a Python attribute. Such a module is not
+        restored, because its buffers would no longer match that attribute.
         """
         doubtful = set(self._unknown)
         for (module, key, _), copy in self._copies:
@@ -123,7 +127,7 @@ class ExtraStates:
         self._copies: dict[nn.Module, object] = {}
 
     def save(self, step: int) -> None:
-        """Copy the states, once in each step."""
+        """Copy the modules' extra states, unless they were already copied in `step`."""
         if self._modules and step != self._step:
             self._step, self._copies = step, {m: deepcopy(m.get_extra_state()) for m in self._modules}
 

@@ -1,13 +1,14 @@
-"""Keep a model's buffers equal to those of the first member, as DDP's `broadcast_buffers` does.
+"""Keep a model's buffers equal to those of the first replica, as DDP's `broadcast_buffers` does.
 
-DDP broadcasts all buffers before a forward pass. This module sends only the buffers that change, and it sends
-them before the vote of every step, so that an evaluation needs no collective. Buffers that a training forward
-pass may read are also sent before such a pass.
+DDP broadcasts all buffers before a forward pass. This module sends only the buffers that change. It sends
+them before the commit vote of every step, so that an evaluation needs no collective. Buffers that a training
+forward pass may read are also sent before that forward pass.
 
-All members must agree on which buffers change. They find out in a *review*, which compares checksums. A
-review takes place in the first steps, periodically, and whenever a member asks for one. Members exchange that
-request before each broadcast. While all buffers are constant, it is one extra element of the last gradient
-bucket. A joining replica receives the result of the last review with the rest of the state.
+All replicas must agree on which buffers change. They find out by comparing checksums of all buffers, which is
+called a *review*. A review takes place in the first steps, periodically, and whenever a replica requests one.
+The replicas exchange such requests before each broadcast. While no buffer changes, there is no broadcast, and
+the request is sent as one extra element of the last gradient bucket. A joining replica receives the result of
+the last review with the rest of the state.
 """
 
 from __future__ import annotations
@@ -32,22 +33,25 @@ from ftkit.runtime.divergence import highest_of_many
 logger = logging.getLogger(__name__)
 
 FIRST_STEPS = 2
-"""The number of steps after wrapping that always end with a review."""
+"""The number of steps after wrapping in which the replicas always check which buffers have changed."""
 
 REVIEW_EVERY = 100
-"""The steps between periodic reviews, which find hidden writes and drop buffers that no longer change."""
+"""The number of steps between periodic checks of which buffers change.
+
+These checks find writes that went unnoticed, and stop the broadcast of buffers that no longer change.
+"""
 
 _BACKUP_BYTES = 64 * 2**20
-"""The memory for backups in the first steps, when it is not yet known which buffers change."""
+"""The memory limit for backups of buffers that are not yet known to change, as in the first steps."""
 
 _GUESSES = 2
-"""How many steps may fail after a review that this member began without knowing that the others would."""
+"""How many steps may fail because this replica started a buffer comparison that its peers did not start."""
 
 _ALIGN = 16
 
 
 class _Layout(NamedTuple):
-    """The agreed form of a buffer that changes."""
+    """The shape and dtype of a changing buffer, on which all replicas have agreed."""
 
     shape: torch.Size
     dtype: torch.dtype
@@ -56,7 +60,7 @@ class _Layout(NamedTuple):
 
 @dataclass(frozen=True)
 class _Knowledge:
-    """What is known about the buffers. A failed step restores the value from before it."""
+    """What this replica knows about which buffers change. This record is rolled back if a step fails."""
 
     is_active: bool
     """Whether the model has buffers on any member."""
@@ -64,16 +68,23 @@ class _Knowledge:
     """The number of steps since the model was wrapped."""
     changing: Mapping[str, _Layout] = field(default_factory=dict)
     marks: Mapping[str, Mark] | None = None
-    """This member's buffers at the last review; the fields above are equal on all members."""
+    """The fingerprints of this replica's buffers when the replicas last compared their buffers.
+
+    Unlike the fields above, this field may differ between replicas.
+    """
     has_peer_surprise: bool = False
-    """Whether this member was healed by a peer whose buffers had changed since the last review."""
+    """Whether this replica healed from a peer with buffer changes that no comparison has seen yet."""
 
 
 class Buffers:
-    """The broadcast and the rollback of one model's buffers."""
+    """Broadcasts one model's buffers, and restores them after a failed step."""
 
     def __init__(self, manager: Manager, *, broadcasts: bool, has_bucket_flag: bool) -> None:
-        """`has_bucket_flag`: gradient buckets can carry a request for a review, as quantized ones cannot."""
+        """Set up the broadcast.
+
+        `has_bucket_flag` says whether a gradient bucket can carry an extra element that requests a comparison
+        of buffers. Quantized buckets cannot.
+        """
         self._manager, self._engine = manager, engine_of(manager)
         self.broadcasts, self._has_bucket_flag = broadcasts, has_bucket_flag
         self._table = BufferTable((), frozenset())
@@ -91,7 +102,7 @@ class Buffers:
         self._mismatched: set[str] = set()
 
     def follow(self, modules: Mapping[str, nn.Module], ignored: Set[str], device: torch.device) -> None:
-        """Handle the buffers of these named modules; `device` is where messages are built."""
+        """Manage the buffers of `modules`, except the `ignored` ones, and broadcast them on `device`."""
         self._table, self._device = BufferTable(modules.items(), ignored), device
         self._extra_states = ExtraStates(modules.values())
         if not self._step and not self._known.age:
@@ -114,12 +125,15 @@ class Buffers:
     # -- events of a step ----------------------------------------------------------------------------
 
     def before_forward(self, *, accumulates: bool) -> None:
-        """Broadcast the buffers if that is due; a pass that `accumulates` makes the next one skip it."""
+        """Broadcast the buffers if a broadcast is due, and back them up before a forward pass.
+
+        If this forward pass only `accumulates` gradients, no broadcast precedes the next forward pass.
+        """
         is_due, self.is_due = self.is_due, not accumulates
         self.back_up(broadcasts=is_due)
 
     def back_up(self, *, broadcasts: bool = False) -> None:
-        """Copy what a failed step must restore, after a broadcast if `broadcasts` is set."""
+        """Back up the buffers in case the step fails. With `broadcasts`, broadcast them first."""
         self._extra_states.save(self._engine.passes.step)
         if not self._known.is_active:
             return
@@ -136,7 +150,7 @@ class Buffers:
 
     @property
     def uses_bucket_flag(self) -> bool:
-        """Whether the last gradient bucket carries the request for a review."""
+        """Whether the last gradient bucket carries a flag that requests a comparison of buffers."""
         known = self._known
         return known.is_active and not known.changing and self.broadcasts and self._has_bucket_flag
 
@@ -152,12 +166,12 @@ class Buffers:
         return not all(name in slots and _layout(slots[name]) == layout for name, layout in changing.items())
 
     def request_review(self) -> None:
-        """Record that some member has asked for a review through the gradient bucket."""
+        """Record that a replica has requested a comparison of buffers through the gradient bucket."""
         self._enter_step()
         self._is_requested = True
 
     def before_vote(self) -> None:
-        """Give all members the first member's buffers."""
+        """Copy the first replica's buffers to all other replicas, before the step's commit vote."""
         self.is_due = True
         if not (self._known.is_active or self._table.has_any()):
             return
@@ -192,7 +206,7 @@ class Buffers:
     # -- healing -------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return what all members have agreed on; None if buffers are local."""
+        """Return the agreed record of which buffers change, or None if buffers are not broadcast."""
         if not self.broadcasts:
             return None
         changing = {name: tuple(layout) for name, layout in self._known.changing.items()}
@@ -205,7 +219,7 @@ class Buffers:
         }
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        """Adopt what a peer knows, after this replica has received the peer's buffers."""
+        """Load a peer's record of which buffers change, after receiving that peer's buffers."""
         known = replace(self._known, marks=None)
         if state is not None and self.broadcasts:
             changing = {name: _Layout(*layout) for name, layout in state["changing"].items()}
@@ -226,15 +240,16 @@ class Buffers:
         return self.broadcasts and len(self._engine.step_members()) > 1 and not self._engine.cuts_differ()
 
     def _guess(self) -> bool:
-        """Return True if this member may begin a review, assuming that all others see the same change.
+        """Return True if this replica may start a comparison of buffers without asking its peers first.
 
-        If they do not, the step fails and is repeated, and after `_GUESSES` failures the guessing stops.
+        Doing so assumes that all peers have seen the same change. If they have not, the step fails and is
+        repeated. After `_GUESSES` such failures, this method returns False.
         """
         self._has_guessed = self._failed_guesses < _GUESSES
         return self._has_guessed
 
     def _has_surprise(self) -> bool:
-        """Return True if a buffer that a forward pass may read has new values since the last review."""
+        """Return True if a supposedly constant buffer that a forward pass may read has changed."""
         known = self._known
         marks, is_early = known.marks or {}, known.age < FIRST_STEPS
 
@@ -264,7 +279,10 @@ class Buffers:
         return Backup(kept, unknown=unknown)
 
     def _review(self, *, forgets: bool) -> None:
-        """Agree on the buffers that change, and broadcast them; `forgets` drops those that have stopped."""
+        """Agree with the other replicas on which buffers change, and broadcast those buffers.
+
+        With `forgets`, buffers that have not changed since the last comparison count as constant again.
+        """
         slots, known = self._table.slots(), self._known
         marks = _marks(slots)
         before = marks if known.marks is None else known.marks
@@ -290,10 +308,11 @@ class Buffers:
             self._send()
 
     def _broadcast(self) -> None:
-        """Send the changing buffers, or review them first if any member asks for that.
+        """Broadcast the changing buffers, after comparing all buffers if any replica requests that.
 
-        The exchange of requests also keeps members at different points in their scripts from entering
-        collectives of different sizes, which would crash gloo; the watchdog fails such a step instead.
+        The replicas exchange their requests first. That exchange also keeps replicas at different points in
+        their scripts from entering collectives of different sizes, which would crash gloo. The watchdog fails
+        such a step instead.
         """
         own = [int(self.wants_review())]
         found = self._engine.step.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
@@ -319,7 +338,10 @@ class Buffers:
 
 
 class _Message:
-    """The memory for one broadcast. It is summed as integers, and all members but the first send zeros."""
+    """The flat memory for one broadcast of buffers.
+
+    The broadcast is implemented as an integer all-reduce in which all replicas except the first send zeros.
+    """
 
     def __init__(self, layouts: Mapping[str, _Layout], device: torch.device) -> None:
         self.layouts = layouts
@@ -338,7 +360,11 @@ class _Message:
 def _agree(
     votes: BallotBox, *, slots: Mapping[str, Slot], marks: Mapping[str, Mark], changed: Set[str]
 ) -> list[str]:
-    """Return the buffers that have the same layout on all members, and that have changed or differ."""
+    """Return the names of the buffers to broadcast.
+
+    A buffer is included if it has the same shape and dtype on all replicas, and it either has changed on some
+    replica or differs between replicas.
+    """
     own = {_key(name, slot): name for name, slot in slots.items()}
     is_first = votes.rank == 0
     (count,) = votes.highest([len(own) * is_first])

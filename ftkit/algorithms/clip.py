@@ -73,9 +73,10 @@ def _elements(parameter: torch.Tensor) -> torch.Tensor:
 def _group_norm(
     grads: list[torch.Tensor], norm_type: float, stages: dist.ProcessGroup | None, nothing: torch.Tensor
 ) -> torch.Tensor:
-    """Return the norm of all gradients in this group; torch's function handles only one mesh at a time.
+    """Return the norm of all gradients in this replica group, across all meshes and pipeline stages.
 
-    `nothing` is the zero norm of a rank without gradients, on the device that the other ranks use.
+    torch's `get_total_norm` handles only one mesh at a time. `nothing` is a zero tensor on the right device,
+    which serves as the norm of a rank that has no gradients.
     """
     by_mesh: dict[DeviceMesh | None, list[torch.Tensor]] = {}
     for grad in grads:
@@ -95,7 +96,7 @@ def _group_norm(
 
 
 def _agree(manager: Manager, own: torch.Tensor) -> torch.Tensor:
-    """Return the largest value of all groups, or this group's own value if the step is lost."""
+    """Return the largest norm of all replica groups, or this group's `own` norm if the step has failed."""
     numbers = own.new_zeros(manager.num_participants())
     numbers[manager.participating_rank()] = own
     return numbers.max() if manager.allreduce(numbers, average=False).wait() else own

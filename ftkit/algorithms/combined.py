@@ -13,7 +13,7 @@ from ftkit.runtime.optimizer_state import load_optimizer_state, needs_closure, p
 
 
 class CombinedOptimizer(torch.optim.Optimizer):
-    """Optimizers of disjoint parameters that step in the given order on the same gradients."""
+    """An optimizer that steps several optimizers in order, each of which has its own parameters."""
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         # The constructor of the base class is not called, because the members own all groups and state.
@@ -45,21 +45,21 @@ class CombinedOptimizer(torch.optim.Optimizer):
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
-        """The groups of all members; a scheduler may change their values."""
+        """The parameter groups of all the optimizers. A scheduler may change the values in them."""
         return [group for member in self for group in member.param_groups]
 
     @property
     def state(self) -> ChainMap[torch.Tensor, Any]:  # type: ignore[override]
-        """A view of the state of all members."""
+        """A view of the state of all the optimizers."""
         return ChainMap(*(dict(member.state) for member in self))
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Reset the gradients of all members."""
+        """Reset the gradients of all the optimizers."""
         for member in self:
             member.zero_grad(set_to_none)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Evaluate the closure once, then step all members."""
+        """Evaluate the closure once, then step each optimizer."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
         for member in self:
@@ -67,17 +67,17 @@ class CombinedOptimizer(torch.optim.Optimizer):
         return loss
 
     def train(self) -> None:
-        """Switch the members that have modes, such as schedule-free optimizers, to training."""
+        """Call `train()` on each optimizer that has this method, such as a schedule-free optimizer."""
         for member in self:
             getattr(member, "train", lambda: None)()
 
     def eval(self) -> None:
-        """Switch the members that have modes to evaluation."""
+        """Call `eval()` on each optimizer that has this method."""
         for member in self:
             getattr(member, "eval", lambda: None)()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state dicts of the members, in order."""
+        """Return the state dicts of the optimizers, in order."""
         return {"optimizers": [member.state_dict() for member in self]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -89,7 +89,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
             load_optimizer_state(member, state)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refuse the group, because it is not known which member should train it."""
+        """Raise `ConfigError`, because it is unclear which optimizer should get the new group."""
         raise ConfigError("this wraps several optimizers; call add_param_group() on the one that you mean")
 
     def __repr__(self) -> str:

@@ -102,7 +102,10 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         self.skip_all_reduce_unused_params = self.use_side_stream_for_tensor_copies = False
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the link to the manager: a copy, such as an averaged model, does not train."""
+        """Return the state to copy or pickle, without the link to the manager.
+
+        A copy, such as a model that holds a moving average of the weights, does not take part in training.
+        """
         return {**self.__dict__, "_replica": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -126,10 +129,11 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients on this replica; the first backward pass after the context averages their sum.
+        """Accumulate gradients locally, without averaging them over the replicas.
 
-        If no such pass follows, `Optimizer.step` averages them. `DataLoader(accumulate=...)` does not need
-        this.
+        The first backward pass after the `with` block averages the accumulated gradients. If no backward pass
+        follows, `Optimizer.step` averages them. A script that uses `DataLoader(accumulate=...)` does not need
+        `no_sync`.
         """
         with nullcontext() if self._replica is None else self._replica.no_sync():
             yield
@@ -168,7 +172,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @property
     def modules_buffers(self) -> list[torch.Tensor]:  # type: ignore[override]  # computed, not stored
-        """The buffers that are not ignored."""
+        """The module's buffers, except those listed in `_ddp_params_and_buffers_to_ignore`."""
         return [b for name, b in self.module.named_buffers() if name not in self.parameters_to_ignore]
 
     def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:

@@ -1,4 +1,4 @@
-"""Check the arguments of torch's DistributedDataParallel: each one is supported or refused by name."""
+"""Check the arguments of torch's DistributedDataParallel, and reject those that ftkit does not support."""
 
 from __future__ import annotations
 
@@ -81,7 +81,9 @@ class DDPOptions:
 
 
 def dtype_of_hook(state: object, hook: Callable[..., object]) -> torch.dtype | None:
-    """Return the dtype in which one of torch's communication hooks reduces; None means the gradients' own.
+    """Return the dtype in which one of torch's communication hooks reduces gradients.
+
+    None means that the hook keeps the gradients' dtype.
 
     Raises:
         ConfigError: the hook or its state is not supported.

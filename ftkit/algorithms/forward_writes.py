@@ -1,11 +1,16 @@
-"""Find the parameters that a module's forward pass writes to, and allow them to differ between replicas.
+"""Find the parameters that a model's forward pass modifies, and allow them to differ between replicas.
 
-Examples are an `Embedding` with `max_norm`, data-dependent initialization and a moving average. Under torch's
-DDP such a parameter differs between ranks, so the comparison of states (I10) must leave it out.
+A forward pass modifies parameters in an `Embedding` with `max_norm`, in data-dependent initialization and in
+a moving average, for example. Such parameters differ between ranks under torch's DDP too. ftkit checks that
+all replicas have the same state (invariant I10), and must exclude these parameters from that check.
 
-Every forward pass compares version counters. A write through `.data` does not change the counter, so
-checksums are compared as well: in the first steps, in steps whose vote compares states, and for parameters
-that have differed before.
+Writes are detected by comparing each parameter's version counter before and after every forward pass. A write
+through `.data` does not change the counter, so checksums are compared too. Because checksums are expensive,
+they are computed only in these cases:
+
+- in the first steps after the model is wrapped;
+- in steps in which the replicas compare their states;
+- for parameters that have differed between replicas before.
 """
 
 from __future__ import annotations
@@ -41,12 +46,12 @@ class ForwardWrites:
         self.is_thorough = False
         """Whether this step compares checksums, and looks for parameters that the forward pass replaces."""
         self._versions: list[int] | None = None
-        """The version counters before the forward pass that is running; None if none is."""
+        """The parameters' version counters before the current forward pass; None outside a forward pass."""
         self._checksums: dict[torch.Tensor, int] = {}
         self._backups: dict[torch.Tensor, torch.Tensor] = {}
 
     def follow(self, names: Mapping[torch.Tensor, str], modules: Iterable[nn.Module]) -> None:
-        """Watch these parameters, which belong to these modules and submodules."""
+        """Watch the parameters in `names` for writes. `modules` are all modules of the model."""
         self._names, self._versions = names, None
         self._watched = [parameter for parameter in names if not parameter.is_inference()]
         replaced = self._written - names.keys()
@@ -57,7 +62,7 @@ class ForwardWrites:
         self.add(parameter for parameter in names if parameter in self._idempotent)
 
     def before_forward(self) -> None:
-        """Record the state of the parameters."""
+        """Record the parameters' version counters and checksums, to detect writes by the forward pass."""
         step, summed = self._engine.passes.step, self._divergence.suspects
         if step != self._step:
             self._step, self._num_steps = step, self._num_steps + 1
@@ -71,7 +76,10 @@ class ForwardWrites:
         self._versions = versions(self._watched)
 
     def after_forward(self) -> bool:
-        """Exempt the parameters that have changed since `before_forward`; return False if that was done."""
+        """Exclude the parameters that the forward pass changed from the comparison between replicas.
+
+        Returns False, and does nothing, unless `before_forward` was called in this step since the last call.
+        """
         before, self._versions = self._versions, None
         if before is None or self._step != self._engine.passes.step:
             return False
@@ -84,19 +92,22 @@ class ForwardWrites:
         return True
 
     def roll_back(self) -> None:
-        """Undo the writes of a step that has failed, as far as they were expected."""
+        """After a failed step, restore the parameters that the forward pass was known to modify."""
         backups, self._backups = self._backups, {}
         for parameter, backup in backups.items():
             if self._step == self._engine.passes.step and parameter.shape == backup.shape:
                 parameter.data.copy_(backup)
 
     def state_dict(self) -> list[str]:
-        """Return the names of the exempt parameters; members agree on them whenever they compare states."""
+        """Return the names of the parameters that are allowed to differ between replicas.
+
+        The replicas agree on these names whenever they compare their states.
+        """
         exempt = self._divergence.exempt if self._engine.settings.digest_every else set()
         return sorted(name for parameter, name in self._names.items() if parameter in exempt)
 
     def load_state_dict(self, names: Iterable[str]) -> None:
-        """Exempt the parameters that a peer has exempted."""
+        """Allow the parameters that a peer's `state_dict` names to differ between replicas."""
         wanted = set(names)
         self.add(parameter for parameter, name in self._names.items() if name in wanted)
 

@@ -1,8 +1,8 @@
-"""Gather the rows of all replicas, for a loss that compares each sample with all others.
+"""Gather a tensor from all replicas, for a loss that compares each sample with all other samples.
 
-The gradient of each row flows back to the replica that it came from. A rank therefore waits for other groups
-inside the backward pass, which is an exception to H1. All replicas must gather at the same places, and a step
-that gathers is repeated if a replica dies.
+The gradient of each row flows back to the replica that the row came from. A rank therefore waits for other
+replica groups in the middle of the backward pass, which ftkit otherwise avoids (invariant H1). All replicas
+must gather at the same points in the script. If a replica dies in a step that gathers, the step is repeated.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, engine_of
 
 _KIND_BITS = 32
-"""Members exchange one integer: their number of rows, with a hash of dtype and shape in these low bits."""
+"""The number of low bits that hold a hash of dtype and row shape in the integer that replicas exchange.
+
+The higher bits hold the replica's number of rows.
+"""
 
 
 class Gathered(NamedTuple):
@@ -85,10 +88,10 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
 
 
 def _stand_in(found: Gathered, num_rows: int, start: int) -> Gathered:
-    """Repeat this rank's rows to fill the size of the previous result, in a step that has failed.
+    """Return a placeholder result for a failed step, made by repeating this rank's own rows.
 
-    Otherwise a script that combines two results would raise a shape error, and one replica's death would end
-    the others.
+    The placeholder has the size of the previous result. Otherwise a script that combines two results would
+    raise a shape error, and the death of one replica would crash the others.
     """
     if not num_rows:
         return found
@@ -119,14 +122,18 @@ def _collect(x: torch.Tensor, lengths: Sequence[int], place: int) -> tuple[torch
 
 
 def _bytes(rows: torch.Tensor) -> torch.Tensor:
-    """View a tensor as bytes; if all ranks but one send zeros, the sum has exactly that rank's bits."""
+    """View a tensor as bytes, so that summing it with zeros from other ranks preserves every bit."""
     return rows.view(-1).view(torch.uint8)
 
 
 def _attach(
     rows: torch.Tensor, x: torch.Tensor, start: int, add: Callable[[torch.Tensor], None]
 ) -> torch.Tensor:
-    """Let the gradients of this rank's rows flow back into `x`, after `add` sums them over all ranks."""
+    """Connect the gathered `rows` to this rank's input `x` in the autograd graph.
+
+    In the backward pass, `add` sums the gradient over all ranks, and this rank's rows of the sum flow into
+    `x`.
+    """
     if not (x.requires_grad and torch.is_grad_enabled()):
         return rows
 

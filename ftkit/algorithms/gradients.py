@@ -35,17 +35,20 @@ def _is_part(parameter: torch.Tensor, grad: torch.Tensor) -> bool:
 
 
 def _sum_dtype(parameter: torch.Tensor, dtype: torch.dtype | None) -> torch.dtype:
-    """Return the dtype in which a gradient is summed; a real `dtype` would drop the imaginary part."""
+    """Return the dtype in which a gradient is summed: `dtype` if given, unless the parameter is complex."""
     return parameter.dtype if dtype is None or parameter.is_complex() else dtype
 
 
 def _not_recorded() -> AbstractContextManager[object]:
-    """Return a context that disables autograd; most backward passes need none, which saves time."""
+    """Return `torch.no_grad()`, or a cheaper no-op context if autograd is already disabled."""
     return torch.no_grad() if torch.is_grad_enabled() else nullcontext()
 
 
 class Bucket:
-    """Gradients that are reduced together. Unless it is small, a bucket has memory only during a pass."""
+    """Gradients that are reduced together in one flat tensor.
+
+    The tensor is allocated anew for each backward pass, except in a small first bucket, which keeps it.
+    """
 
     def __init__(
         self,
@@ -58,14 +61,14 @@ class Bucket:
         """Plan the bucket; `dtype` is the dtype of the sums. Only a small first bucket keeps its memory."""
         self.parameters = parameters
         self.has_flag = has_flag
-        """Whether one extra element tells all replicas that any of them has set `flag`."""
+        """Whether the bucket has an extra element that tells all replicas if any of them has set `flag`."""
         self.flag = False
         self._dtype = dtype
         self._device = parameters[0].device
         self.copied_late = any(
             isinstance(p, DTensor) and p.device.type != p.device_mesh.device_type for p in parameters
         )
-        """Whether FSDP2 copies the gradients to the CPU, so that they are complete only after the pass."""
+        """Whether FSDP2 offloads the gradients to the CPU, so they are ready only after backward ends."""
         self._layout: list[tuple[torch.Size, tuple[int, ...], int]] = []
         self._size = 0
         for parameter in parameters:
@@ -135,7 +138,7 @@ class Bucket:
                 self._flat[-1] = float(self.flag)
 
     def hand_out(self, *, copies: bool = True) -> None:
-        """Make the averages the parameters' gradients, as copies or as views of the bucket.
+        """Store the averages in the parameters' `.grad`, as copies or as views of the bucket.
 
         Pass `copies=True` if other code, such as torch's DDP, owns the memory of the gradients.
         """
@@ -157,7 +160,11 @@ class Bucket:
             copy_all(into, averages)
 
     def free(self, *, is_lost: bool) -> None:
-        """Release the memory or keep it for reuse; after a failed step, a collective may still use it."""
+        """Release the bucket's memory, or keep it for reuse if the bucket is small.
+
+        After a failed step (`is_lost`), the memory is never reused, because a collective may still write to
+        it.
+        """
         self._is_free = self._keeps_memory and not is_lost
         if self._is_free:
             return
@@ -175,10 +182,11 @@ def cut_buckets(
     by_whole: bool = False,
     has_flag: bool = False,
 ) -> list[Bucket]:
-    """Group parameters into buckets; `dtype` is the dtype of the sums, by default each parameter's own.
+    """Group parameters into buckets.
 
-    With `by_whole`, the grouping does not depend on the size of this rank's shards. With `has_flag`, the last
-    bucket carries a flag.
+    `dtype` is the dtype in which gradients are summed; the default is each parameter's own dtype. With
+    `by_whole`, buckets are planned from the full parameter sizes instead of the sizes of this rank's shards.
+    With `has_flag`, the last bucket has one extra element for a flag that any replica can set.
     """
     dtypes = [_sum_dtype(p, dtype) for p in parameters]
     cut = plan_buckets(
@@ -213,9 +221,10 @@ def hand_out(
     *,
     copies: bool = True,
 ) -> bool:
-    """Wait for the averages of all buckets, and make them the gradients unless the step has failed (H3).
+    """Wait for all buckets to be averaged, and store the averages in the parameters' `.grad`.
 
-    Returns whether any replica has set the flag of the last bucket.
+    If the step has failed, all gradients stay unchanged (invariant H3). Returns whether any replica has set
+    the flag of the last bucket.
     """
     for average in averages:
         average.wait()

@@ -1,4 +1,4 @@
-"""Provide `replicate` and `fully_shard`, which set up a `Replica` for a possibly sharded model."""
+"""Provide `replicate` and `fully_shard`, which average a possibly sharded model's gradients over groups."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def fully_shard(
 
 
 def shard(module: nn.Module, *, units: Iterable[nn.Module] | None = None, **options: Any) -> None:
-    """Shard a model over the ranks of its group, as `fully_shard` does."""
+    """Shard a model over the ranks of its replica group, like `fully_shard` but without `replicate`."""
     names = {name for name, _ in module.named_parameters()}
     for unit in _items_of_lists(module) if units is None else units:
         torch_fully_shard(unit, **options)

@@ -1,4 +1,4 @@
-"""List a model's parameters and modules in the order that all replicas use, and refuse unsupported ones."""
+"""List a model's parameters and modules in the same order on all replicas, and reject unsupported models."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Inventory:
         self.registered: list[torch.Tensor] = []
         """The parameters in the order of their registration, which does not depend on sharding."""
         self.groups: dict[torch.Tensor, list[ShardGroup]] = {}
-        """FSDP2's parameter groups in the root module of each parameter."""
+        """For each parameter, all FSDP2 parameter groups of the model or stage that contains it."""
         self.modules: dict[str, nn.Module] = {}
         self.ignored: set[str] = set()
         """The names in `_ddp_params_and_buffers_to_ignore`."""
@@ -47,7 +47,7 @@ class Inventory:
             for name, parameter in in_order(root, groups):
                 self.names[parameter], self.groups[parameter] = prefix + name, groups
         self.averaged = {p: name for p, name in self.names.items() if name not in self.ignored}
-        """The parameters that are not ignored."""
+        """The parameters whose gradients are averaged, which are all except the `ignored` ones."""
         sparse = {parameter for root in roots for parameter in sparse_parameters(root)}
         self.sparse = dict.fromkeys(parameter for parameter in self.averaged if parameter in sparse)
         """The parameters whose gradients are expected to be sparse, as an ordered set."""
@@ -102,7 +102,10 @@ class Inventory:
                 )
 
     def refuse_replaced(self) -> None:
-        """Raise `ConfigError` if a sharded or meta-device model has parameters that were not listed."""
+        """Raise `ConfigError` if parameters were replaced after this inventory was taken.
+
+        Only sharded models, models on the meta device and lists of several pipeline stages are checked.
+        """
         for root in self._roots if self.is_sharded or self._is_on_meta or len(self._roots) > 1 else ():
             reshard(root)
             new = [name for name, p in root.named_parameters() if p.requires_grad and p not in self.names]

@@ -1,7 +1,8 @@
 """Wrap an optimizer so that all replicas apply its update or none does.
 
-`zero_grad` begins a step and `step` ends it: the replicas vote, then the optimizer updates, then the
-schedulers advance. If the vote fails, nothing changes and the next `zero_grad` discards the gradients.
+`zero_grad` begins a training step, and `step` ends it. In `step`, the replicas first vote on whether to
+commit the step. If the vote succeeds, the optimizer updates the parameters and the schedulers advance. If it
+fails, nothing changes, and the next `zero_grad` discards the gradients.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ class Scheduler(Protocol):
 def step_schedule(scheduler: Scheduler) -> bool:
     """Step a scheduler and return True, or return False if it is a OneCycleLR that has reached its end.
 
-    OneCycleLR would raise an error there. The number of steps depends on how many replicas take part, so it
-    is not known when the scheduler is created.
+    OneCycleLR raises an error when it is stepped past its end. A script cannot always avoid that, because the
+    number of steps depends on how many replicas take part, which is unknown when the scheduler is created.
     """
     one_cycle = torch.optim.lr_scheduler.OneCycleLR
     if isinstance(scheduler, one_cycle) and scheduler.last_epoch >= scheduler.total_steps:
@@ -64,7 +65,7 @@ def step_schedule(scheduler: Scheduler) -> bool:
 
 
 class _StepLost(Exception):
-    """Leaves a method of the wrapped optimizer before it applies an update that was not committed."""
+    """Raised to abort a method of the wrapped optimizer before it applies an uncommitted update."""
 
 
 def _inner(name: str) -> Any:
@@ -123,9 +124,9 @@ class Optimizer(torch.optim.Optimizer):
         self.committed = False
         """Whether the last `step` was committed and applied."""
         self._averaged_in = 0
-        """The last step in which this object has averaged the gradients outside the wrapped models."""
+        """The last step in which this optimizer averaged gradients that no wrapped model averages."""
         self._averages: dict[torch.Tensor, tuple[TensorWeakRef, int]] | None = None
-        """Each of those gradients with its version counter; None before they are averaged."""
+        """The gradients that this optimizer averaged, with their version counters; None until then."""
         self._warned_of_averaging = self._warned_of_schedule = False
         self.optimizer = optimizer
         for member in members:
@@ -158,7 +159,10 @@ class Optimizer(torch.optim.Optimizer):
     state, param_groups = _inner("state"), _inner("param_groups")
 
     def _heal_nested_state(self) -> None:
-        """Heal the state of optimizers within the wrapped one; SAM omits it from its own state dict."""
+        """Add the state of optimizers nested in the wrapped optimizer to the state that a heal transfers.
+
+        SAM, for example, omits the state of its base optimizer from its own state dict.
+        """
         if type(self.optimizer).__name__ == "ZeroRedundancyOptimizer":
             return
         for attribute, nested in nested_optimizers(self.optimizer).items():
@@ -175,10 +179,10 @@ class Optimizer(torch.optim.Optimizer):
             self.optimizer.param_groups = nested.param_groups
 
     def register_scheduler(self, scheduler: Scheduler, *, every_step: bool = True) -> None:
-        """Heal this scheduler's state, and step it after each committed update.
+        """Step a scheduler after each committed update, and send its state to joining replicas.
 
-        With `every_step=False`, the script steps it, for example once per epoch, in the same way on all
-        replicas.
+        With `every_step=False`, ftkit only sends the state. The script must then step the scheduler itself,
+        for example once per epoch, in the same way on all replicas.
         """
         if every_step and isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ConfigError(
@@ -197,7 +201,8 @@ class Optimizer(torch.optim.Optimizer):
         """Begin a step, reset the gradients, and return the number of committed steps.
 
         A joining replica is healed in this call, so a `current_step()` that was read earlier may differ
-        between replicas. No step begins while another optimizer has yet to apply its part of the last one.
+        between replicas. With several optimizers, no new step begins while another optimizer has yet to apply
+        its update for the previous step.
         """
         begins = not self._saves_or_loads()
         if begins and self._updates.is_incomplete:
@@ -216,13 +221,14 @@ class Optimizer(torch.optim.Optimizer):
         return step
 
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
-        """Vote, and if the step is committed, update the parameters and advance the schedulers.
+        """Hold the commit vote, and if it succeeds, update the parameters and advance the schedulers.
 
         An optimizer from `torch.optim` other than LBFGS evaluates `closure` once, before the vote. For any
-        other optimizer with a closure, see `step_with_rollback`. Further arguments are passed on.
+        other optimizer with a closure, see `step_with_rollback`. Further arguments are passed to the wrapped
+        optimizer's `step`.
 
         Raises:
-            ConfigError: this is called within a backward pass.
+            ConfigError: this method is called within a backward pass.
             FtkitError: the update failed partway; this replica heals at the next step.
         """
         if self._saves_or_loads():
@@ -250,11 +256,12 @@ class Optimizer(torch.optim.Optimizer):
         return result if closure is None else loss
 
     def step_with_rollback(self, run: Callable[[Callable[[], Any]], Any], closure: Callable[[], Any]) -> Any:
-        """Call `run(closure)`, which steps the wrapped optimizer, then vote, and undo the step if that fails.
+        """Step the wrapped optimizer with `run(closure)`, and undo the update unless it is committed.
 
-        This serves optimizers such as LBFGS and SAM, which change the parameters between calls of the
-        closure. They receive the loss averaged over the replicas, so that all replicas take the same
-        decisions. The rollback needs one copy of the parameters and of the optimizer's state.
+        This method is for optimizers such as LBFGS and SAM, which change the parameters between calls of the
+        closure, so the commit vote can only follow the update. These optimizers receive the loss averaged
+        over the replicas, so that all replicas take the same decisions. The rollback needs one copy of the
+        parameters and of the optimizer's state.
         """
         passes = self._engine.passes
 
@@ -283,7 +290,7 @@ class Optimizer(torch.optim.Optimizer):
         return result
 
     def _average_loss(self, loss: Any) -> Any:
-        """Return the average of a closure's loss over the replicas, or the local loss if the step is lost."""
+        """Return a closure's loss averaged over the replicas, or the local loss if the step has failed."""
         if not isinstance(loss, torch.Tensor | float):
             return loss
         passes, device = self._engine.passes, parameters_of(self.optimizer)[0].device
@@ -299,7 +306,10 @@ class Optimizer(torch.optim.Optimizer):
         return average if isinstance(loss, torch.Tensor) else average.item()
 
     def _call_with_vote(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a method such as SAM's `second_step`, and vote when it is about to step a nested optimizer."""
+        """Call a method of the wrapped optimizer, such as SAM's `second_step`.
+
+        If the method steps a nested optimizer, the commit vote is held just before that update.
+        """
         if self._engine.in_state_callback():
             return method(*args, **kwargs)
         voted = False
@@ -330,7 +340,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @contextmanager
     def _applying(self) -> Iterator[None]:
-        """Report the outcome of the committed update that is applied within the context."""
+        """Wrap the code that applies a committed update, and tell the manager whether it succeeded."""
         try:
             yield
         except BaseException as error:
@@ -371,13 +381,13 @@ class Optimizer(torch.optim.Optimizer):
         return False
 
     def mark_averaged(self) -> None:
-        """Record that any changes to the averaged gradients are the same on all replicas."""
+        """Treat the current gradients as averaged, after a change that is the same on all replicas."""
         if self._averages is not None:
             grads = ((p, p.grad) for p in self._unwrapped())
             self._averages = {p: (TensorWeakRef(g), g._version) for p, g in grads if g is not None}
 
     def average_what_is_left(self) -> None:
-        """Average the gradients of the parameters outside the wrapped models, unless the script does so.
+        """Average the gradients that no wrapped model averages, unless the script has averaged them.
 
         An update from this replica's own gradients would make the replicas diverge.
         """

@@ -1,4 +1,4 @@
-"""Keep the released import path of `ftkit.runtime.optimizer_state`."""
+"""Re-export names from `ftkit.runtime.optimizer_state`, so that imports from earlier releases still work."""
 
 from ftkit.runtime.optimizer_state import (
     ScheduleBefore,

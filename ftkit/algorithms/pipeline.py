@@ -1,8 +1,9 @@
 """Notify a `Replica` when a pipeline schedule runs its stages.
 
-The ranks of a pipeline run their backward passes at different times, so no rank may wait for other groups at
-the end of one (H1). The whole step of a schedule counts as one pass instead. torch has no hook for that, so
-this module wraps the schedules' `step` method. Schedules of other models are not affected.
+The ranks of a pipeline run their backward passes at different times, so no rank may wait for other replica
+groups at the end of a single backward pass (invariant H1). Gradients are averaged at the end of the
+schedule's `step` call instead. torch has no hook for that, so this module wraps the `step` method of the
+schedule classes. Schedules that run other models are not affected.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _followers: OrderedDict[int, tuple[set[nn.Module], Around]] = OrderedDict()
 
 
 def follow_schedules(modules: Sequence[nn.Module], around: Around) -> RemovableHandle:
-    """Run each step of a schedule inside `around`, if the schedule has a stage among these modules."""
+    """Wrap `step()` in the context manager `around`, for each schedule with a stage among `modules`."""
     _wrap_schedules()
     handle = RemovableHandle(_followers)
     _followers[handle.id] = {part for module in modules for part in module.modules()}, around

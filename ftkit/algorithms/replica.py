@@ -57,7 +57,7 @@ class _Pass:
     sent: list[Collective] = field(default_factory=list)
     """The reductions of the buckets that were sent, in order."""
     nested: bool = False
-    """Whether reentrant checkpointing runs passes inside this one, so that a gradient may arrive in parts."""
+    """Whether reentrant checkpointing nests backward passes in this one, so gradients arrive in parts."""
     streams: set[torch.cuda.Stream] = field(default_factory=set)
     """The CUDA streams on which gradients are computed."""
 
@@ -77,10 +77,10 @@ class Replica:
         by_wrapper: bool = False,
         is_pipeline: bool = False,
     ) -> None:
-        """Install the hooks on the modules' parameters.
+        """Install the gradient hooks on the modules' parameters.
 
-        With `by_wrapper`, only backward passes through the module given to `watch` average their gradients,
-        and `end` averages those of other passes.
+        With `by_wrapper`, a backward pass averages its gradients only if it goes through the module that was
+        passed to `watch`. The gradients of other backward passes are averaged later, by `end`.
         """
         self._manager, self._modules = manager, modules
         self._engine = engine_of(manager)
@@ -106,7 +106,7 @@ class Replica:
         self.sent = f"as {how} in buckets of {bucket_bytes} bytes{unused}{buffers}"
         """A description of how gradients are sent, which must be equal on all replicas."""
         self._cut: dict[tuple[bool, bool], list[Bucket]] = {}
-        """The buckets, by whether the groups' sharding layouts differ and whether they carry a flag."""
+        """The cached bucket plans, keyed by (groups are sharded differently, last bucket has a flag)."""
         self._checked = self._is_removed = False
         self._pass: _Pass | None = None
         self.came: int | None = None
@@ -114,7 +114,7 @@ class Replica:
         self._owes_in = 0
         """The step in which gradients were accumulated but not averaged."""
         self._expects_in = 0
-        """The step in which a forward pass through the wrapper still awaits its backward pass."""
+        """The step in which the wrapper has run a forward pass whose backward pass is still to come."""
         self._redirected_in = 0
         """The step in which `forward_pass` is running."""
         self._held_back = False
@@ -137,10 +137,11 @@ class Replica:
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients in this group; the first backward pass after the context averages their sum.
+        """Accumulate gradients locally, without averaging them over the replica groups.
 
-        If no such pass follows, `Optimizer.step` averages them. `DataLoader(accumulate=...)` does not need
-        this.
+        The first backward pass after the `with` block averages the accumulated gradients. If no backward pass
+        follows, `Optimizer.step` averages them. A script that uses `DataLoader(accumulate=...)` does not need
+        `no_sync`.
         """
         before, self.syncs_gradients = self.syncs_gradients, False
         try:
@@ -153,7 +154,7 @@ class Replica:
         self.syncs_gradients = enabled
 
     def find_unused(self) -> None:
-        """Leave parameters that no replica has used without a gradient from now on."""
+        """From now on, leave `.grad` as None for parameters that no replica has used in a step."""
         self._finds_unused = True
 
     def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:
@@ -171,9 +172,9 @@ class Replica:
 
     @contextmanager
     def forward_pass(self) -> Iterator[None]:
-        """Treat the body as one training forward pass, for frameworks that bypass the module's `forward`.
+        """Treat the `with` block as a training forward pass, for frameworks that bypass `forward`.
 
-        The buffers are broadcast before it, and restored if the step fails.
+        The buffers are broadcast before the block, and restored if the step fails.
         """
         self._manager.start_step()
         self._before_forward(accumulates=not self.syncs_gradients)
@@ -185,7 +186,7 @@ class Replica:
             self._after_forward()
 
     def average(self) -> None:
-        """Average the current gradients, after passes under `no_sync` that no synchronized pass follows."""
+        """Average the current gradients now, for example if all backward passes ran under `no_sync`."""
         self._make_ready()
         self._pass = _Pass(OUTSIDE, True, self._buckets)
         self._finish()
@@ -208,7 +209,10 @@ class Replica:
         self._batch_norms.remove()
 
     def watch(self, module: nn.Module) -> None:
-        """Start the step in the module's training forward passes, and follow its backward passes."""
+        """Install hooks so that a training forward pass of `module` starts the step.
+
+        The hooks also report when a backward pass through the module begins and ends.
+        """
         passes = self._engine.passes
         passes.watch()
 
@@ -256,7 +260,7 @@ class Replica:
     # -- the model -----------------------------------------------------------------------------------
 
     def _follow_model(self) -> None:
-        """Attach everything to the parameters and modules in the inventory."""
+        """Install the gradient hooks and track the buffers of the model's current parameters and modules."""
         model = self._model
         self.parameters, self._trained = model.names.keys(), []
         for hook in self._gradient_hooks:
@@ -272,10 +276,10 @@ class Replica:
             self._batch_norms.install(module)
 
     def _see_what_is_trained(self) -> None:
-        """Follow a script that freezes and unfreezes parameters.
+        """Update the list of trainable parameters, in case the script has frozen or unfrozen any.
 
-        The buckets depend only on the trainable parameters (H4), because a joining replica does not know the
-        history.
+        The buckets must depend only on which parameters are trainable now (invariant H4), because a joining
+        replica does not know which ones were trainable earlier.
         """
         averaged = self._model.averaged
         trained = [parameter.requires_grad for parameter in averaged]
@@ -308,7 +312,7 @@ class Replica:
         self._writes.before_forward()
 
     def _is_plain_pass_of_a_step(self) -> bool:
-        """Return True if the script calls the wrapper within a step, and not autograd or a framework."""
+        """Return True if the script itself, not autograd or a framework, calls the wrapper in a step."""
         is_redirected = self._redirected_in == self._engine.passes.step
         return (
             self._by_wrapper and self._engine.step.started and not is_redirected and backward_id() == OUTSIDE
@@ -341,10 +345,10 @@ class Replica:
             self.buffers.roll_back()
 
     def state_dict(self) -> object:
-        """Return what the replicas have agreed on about the model, for a replica that joins.
+        """Return, for a joining replica, which buffers change and which parameters may differ.
 
-        This is called before every heal. Before the first step, it also copies the tensors that the heal must
-        not overwrite.
+        This method is called before every heal. Before the first step, it also backs up the tensors that the
+        heal must not overwrite.
         """
         if not self._manager.current_step() and not self._initial:
             own = self._model.ignored_tensors()
@@ -371,7 +375,7 @@ class Replica:
 
     @contextmanager
     def _scheduled(self, step: ScheduleStep) -> Iterator[None]:
-        """Treat all micro-batches of a pipeline schedule as one pass, and average when it completes."""
+        """Wrap one `step` call of a pipeline schedule, and average the gradients when the call ends."""
         passes, self.pipeline = self._engine.passes, step.ranks
         if step.trains:
             self._manager.start_step()
@@ -440,7 +444,7 @@ class Replica:
             self._send(running)
 
     def _make_ready(self) -> None:
-        """Prepare for a pass; the previous one may have been interrupted by an exception that was caught."""
+        """Prepare for a backward pass, and clean up if an exception interrupted the previous one."""
         if self._pass is not None and self._pass.sent:
             self._engine.break_off_backward()
         self._pass = None
@@ -456,14 +460,20 @@ class Replica:
         return running
 
     def _fsdp_averages(self, parameter: torch.Tensor | None = None) -> bool:
-        """Return True if FSDP2's switches allow averaging for a parameter, by default the first one."""
+        """Return True unless the script has turned off FSDP2's gradient sync for `parameter`.
+
+        The default is the model's first parameter.
+        """
         if not self._model.is_sharded:
             return True
         groups = self._model.groups[next(iter(self._model.names)) if parameter is None else parameter]
         return not groups or any(group.averages for group in groups)
 
     def _is_next_complete(self, running: _Pass) -> bool:
-        """Return True if the next bucket may be sent during the pass; the last bucket never is (H1)."""
+        """Return True if the next bucket is complete and may be sent before the backward pass ends.
+
+        The last bucket is always sent after the backward pass (invariant H1).
+        """
         at = len(running.sent)
         if at >= len(running.buckets) - 1 or running.buckets[at].copied_late or running.nested:
             return False
@@ -517,11 +527,14 @@ class Replica:
         return [p for p, number in zip(trained, used.tolist(), strict=True) if there and not number]
 
     def _forget(self) -> None:
-        """Drop the running pass, because the step was abandoned."""
+        """Forget the backward pass in progress, because the step was abandoned."""
         self._pass, self._held_back = None, False
 
     def end(self) -> None:
-        """Average accumulated gradients after the last pass, because another group may wait for them."""
+        """Average any gradients that are still only accumulated, after the step's last backward pass.
+
+        Other replica groups may be waiting for these gradients.
+        """
         running, held_back = self._pass, self._held_back
         self._forget()
         if running is not None and running.averages:

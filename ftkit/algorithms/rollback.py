@@ -11,19 +11,23 @@ from ftkit.runtime.optimizer_state import nested_optimizers, parameters_of
 
 
 class Rollback:
-    """A copy of the parameters, the state and the group settings of an optimizer and of those within it."""
+    """A backup of an optimizer, from which a step can be undone.
+
+    The backup holds the parameter values, the optimizer's state and the settings in `param_groups`. It also
+    covers nested optimizers, such as the base optimizer of SAM.
+    """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._values = [(p, p.detach().clone()) for p in parameters_of(optimizer)]
         self._dicts: list[tuple[dict[Any, Any], dict[Any, Any]]] = []
-        """Each live dict, with the content that it has now."""
+        """Pairs of a dict that the optimizer uses and a copy of that dict from before the step."""
         for part in (optimizer, *nested_optimizers(optimizer).values()):
             self._dicts.append((part.state, _copy(part.state)))
             for group in part.param_groups:
                 self._dicts.append((group, {k: v if k == "params" else _copy(v) for k, v in group.items()}))
 
     def restore(self) -> None:
-        """Put everything back in place."""
+        """Restore the parameters, the optimizer's state and its settings from the backup, in place."""
         with torch.no_grad():
             for parameter, value in self._values:
                 parameter.copy_(value)

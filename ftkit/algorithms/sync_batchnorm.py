@@ -1,8 +1,8 @@
 """Make `torch.nn.SyncBatchNorm` normalize with the statistics of all replicas' batches, on any device.
 
-Each layer sums its moments over the replicas in the forward pass, and their gradients in the backward pass.
-Like `all_gather`, it therefore waits for other replica groups inside a pass (H1), and a step in which a
-replica dies is repeated.
+Each layer sums its moments over the replicas in the forward pass, and sums their gradients in the backward
+pass. Like `all_gather`, a layer therefore waits for other replica groups in the middle of the computation,
+which ftkit otherwise avoids (invariant H1). A step in which a replica dies is repeated.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class SyncBatchNorms:
         """The step in which this replica has found that it has more micro-batches than another one."""
 
     def install(self, module: nn.Module) -> None:
-        """Take over all layers that do not have a process group of their own."""
+        """Replace `forward` in each SyncBatchNorm layer of `module` that uses the default process group."""
         for layer in module.modules():
             if isinstance(layer, nn.SyncBatchNorm) and layer.process_group in (None, dist.group.WORLD):
                 layer.__dict__["forward"] = _Forward(layer, self._forward)
@@ -37,7 +37,7 @@ class SyncBatchNorms:
                     self.layers.append(layer)
 
     def remove(self) -> None:
-        """Give the layers their own `forward` back."""
+        """Restore the original `forward` method of each layer."""
         for layer in self.layers:
             forward = layer.__dict__.get("forward")
             if isinstance(forward, _Forward) and forward.normalize == self._forward:
@@ -92,14 +92,17 @@ class SyncBatchNorms:
         return moments
 
     def _sum_gradients(self, grad: torch.Tensor) -> torch.Tensor:
-        """Sum gradients with the replicas' weights, and divide by the weight that averaging applies again."""
+        """Return the weighted sum of `grad` over the replicas, divided by this replica's weight.
+
+        The division is needed because averaging the parameters' gradients applies that weight again.
+        """
         share = self._engine.share()
         total = grad * share
         return total / share if self._manager.allreduce(total, average=False).wait() and share else grad
 
 
 class _Forward:
-    """A layer's `forward`. A copied or pickled layer gets torch's own method in its place."""
+    """The replacement for a layer's `forward`. Copying or pickling the layer restores torch's method."""
 
     def __init__(
         self, layer: nn.SyncBatchNorm, normalize: Callable[[nn.SyncBatchNorm, torch.Tensor], torch.Tensor]

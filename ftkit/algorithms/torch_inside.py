@@ -95,12 +95,15 @@ def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
 
 
 def accumulates_all_gradients() -> bool:
-    """Return False inside `autograd.grad` and `backward(inputs=...)`, which may write to no `.grad`."""
+    """Return True in a plain `backward()` call, which accumulates into every parameter's `.grad`.
+
+    Returns False inside `autograd.grad` and `backward(inputs=...)`.
+    """
     return bool(_torch.autograd._is_checkpoint_valid())
 
 
 def versions(tensors: Iterable[torch.Tensor]) -> list[int]:
-    """Return the counters that in-place operations increment; writes through `.data` do not."""
+    """Return the tensors' version counters, which count in-place operations except those on `.data`."""
     return [tensor._version for tensor in tensors]
 
 
@@ -115,7 +118,7 @@ def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:
 
 
 def ignored_names(module: torch.nn.Module) -> set[str]:
-    """Return the parameters and buffers that DDP must ignore; a top-level name may begin with a dot."""
+    """Return the names of the parameters and buffers that DDP must ignore, without any leading dot."""
     return {name.removeprefix(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())}
 
 
@@ -125,7 +128,10 @@ def steps_in_backward(parameter: torch.Tensor) -> bool:
 
 
 def keeps_running_statistics(module: torch.nn.Module) -> bool:
-    """Return True for torch's own normalization layers; a subclass may read the statistics in training."""
+    """Return True if `module` is one of torch's own BatchNorm or InstanceNorm layers.
+
+    Subclasses from other packages do not count, because they may read the running statistics during training.
+    """
     return type(module).__module__ in ("torch.nn.modules.batchnorm", "torch.nn.modules.instancenorm")
 
 
@@ -136,10 +142,10 @@ def check_batch_norm_input(layer: Any, x: torch.Tensor) -> None:
 
 
 def stop_workers(batches: object) -> None:
-    """Stop the workers of a DataLoader's iterator now, without waiting for its last reference to go.
+    """Stop the workers of a DataLoader's iterator now, instead of when the iterator is garbage collected.
 
-    An exception that the iterator has raised keeps it alive. New workers that are forked meanwhile would
-    inherit it and log errors about the old workers.
+    An exception raised by the iterator keeps the iterator alive. New workers that are forked in the meantime
+    would inherit the old iterator and log errors about its workers.
     """
     running: Any = batches
     if hasattr(running, "_shutdown_workers"):
@@ -156,10 +162,10 @@ def move_inputs(
 
 
 def creates_state() -> bool:
-    """Return True if torch is calling an optimizer only to create its missing state.
+    """Return True if torch is calling an optimizer only to create the optimizer's missing state.
 
-    `get_state_dict` and `set_state_dict` do that with a step on zero gradients. A learning rate scheduler may
-    have wrapped the `step` method.
+    `get_state_dict` and `set_state_dict` create that state by running a step with zero gradients. Several
+    stack frames are searched, because a learning rate scheduler may have wrapped the `step` method.
     """
     if "torch.distributed.checkpoint.state_dict" not in sys.modules:  # inspecting frames is slow
         return False
@@ -172,7 +178,7 @@ def creates_state() -> bool:
 
 
 def is_compiled() -> bool:
-    """Return True if compiled autograd is on; it does not call the hooks of FSDP's parameters."""
+    """Return True if compiled autograd is enabled, which skips the hooks on FSDP's parameters."""
     config = sys.modules.get("torch._dynamo.config")
     return bool(getattr(config, "compiled_autograd", False))
 
@@ -195,7 +201,7 @@ class ShardGroup:
     def __init__(self, group: Any, place: int) -> None:
         self._group = group
         self.place = place
-        """The index of the owning module in `modules()`; its gradients arrive after its submodules' do."""
+        """The owning module's index in `modules()`, which determines the order of the gradients."""
         self.parameters: set[torch.Tensor] = {shard.sharded_param for shard in group.fsdp_params}
 
     @property
@@ -240,7 +246,7 @@ class ScheduleStep:
         self.trains = bool(schedule._has_backward)
         """Whether the step computes gradients; False without a loss, and in the schedule's `eval`."""
         self.is_last = bool(options.get("finalize_gradients", True))
-        """Whether FSDP2 reduces the gradients in this call; from torch 2.15 on it can defer that."""
+        """Whether FSDP2 reduces the gradients in this call. Since torch 2.15, a script can defer that."""
         self.scales = self.is_last and schedule.scale_grads and schedule._n_microbatches > 1
         """Whether the step ends by dividing `.grad` by the number of micro-batches."""
 

@@ -20,8 +20,7 @@ from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 AHEAD = 2
-"""How many inner steps in the future an event is scheduled, so that the ranks have time to agree on the step.
-"""
+"""How many inner steps ahead an event is scheduled, which gives the ranks time to agree on the step."""
 
 Place = TypeVar("Place")
 
@@ -67,8 +66,7 @@ class Handover(Generic[Place]):
         self.in_quorum = False
         """Whether the replicas are connected and up to date. If not, a quorum forms in the background."""
         self.failed = False
-        """Whether an attempt at the current round has failed, so that training stops waiting for the round.
-        """
+        """Whether the current round has failed once, after which training no longer waits for it."""
         self.received = False
         """Whether global parameters were received from peers and must be loaded into the model."""
         self.ahead = 0

@@ -64,7 +64,7 @@ class Round(Protocol[PlaceOf]):
         """Update the global parameters. `unchanged` means that no inner step followed the snapshot."""
 
     def reckon(self) -> None:
-        """Hash the global parameters that this round changed, so that the next round can detect divergence.
+        """Hash the global parameters that this round changed, so the next round can detect divergence.
 
         This method runs after the round is committed, so it does not delay the other replicas.
         """
