@@ -37,10 +37,10 @@ class JobMismatch(FtkitError):
 
 
 class Overtaken(FtkitError):
-    """The peers have finished this training run and are in a later run of the same script.
+    """This replica arrived too late: its script trains several times, and the peers are in a later training.
 
     `with Manager(...)` suppresses this error and skips the rest of its block, so the script continues with
-    its next run. The framework adapters do the same.
+    its next training. The framework adapters do the same.
     """
 
     def __init__(self, message: str, user_data: dict[str, str] | None = None) -> None:
@@ -100,7 +100,7 @@ class StepFailed(FtkitError):
 
 
 class StateDiffers(FtkitError):
-    """This replica's state has diverged from its peers' twice in a row, although it healed in between."""
+    """This replica's state diverged from that of its peers, was healed, and then diverged again."""
 
     def __init__(self, replica_id: str, tensors: str = "") -> None:
         """Name the tensors that differ, if they are known, and the likely causes."""

@@ -1,6 +1,7 @@
-"""Find the members whose state has diverged under the same version, and choose the correct state.
+"""Find the replicas whose state has diverged although they are at the same step, and choose the correct
+state.
 
-The module is pure and works on hashes. `ftkit.runtime.digest` computes the hash of a state.
+The module only compares hashes and does no I/O. `ftkit.runtime.digest` computes the hash of a state.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ def choose(held: Sequence[Held]) -> int:
 
 
 def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[Held]) -> Plan:
-    """Add the members whose state has diverged to the heal (I10). `held` is in the order of the seats."""
+    """Return a copy of the heal plan `made` in which members with a diverged state also heal (I10).
+
+    `held` contains each member's state hash, in the order of the replica ranks.
+    """
     right = choose(held)
     whole = {seat.replica_id for seat, state in zip(quorum.seats, held, strict=True) if state.digest == right}
     ids = [seat.replica_id for seat in quorum.seats]
@@ -71,17 +75,19 @@ class Drift:
         self.found = False
         """Whether members with the same version hold different states, and have not healed yet."""
         self.own_again = False
-        """Whether this member has diverged twice in a row, which shows that healing does not help."""
+        """Whether this member has diverged twice in a row, although it healed after the first time."""
         self._healed_at = 0
         self._drifted_at: int | None = None
-        """The step at which it healed after diverging; cleared when it passes the next regular comparison."""
+        """The step at which this member healed after diverging; reset once it passes a periodic comparison.
+        """
 
     def votes(self, step: int, made: Plan, *, finite: bool = True) -> bool:
-        """Return whether the vote on a step compares states. The answer is the same on all members.
+        """Return whether the commit vote of this step also compares the members' state hashes.
 
-        States are compared at regular intervals, and after a healed member has made its first step. They are
-        also compared when the averaged gradients are not `finite`. The cause may be one member's state, and
-        the update would corrupt the states of all members equally.
+        The answer is the same on all members. States are compared at regular intervals, and after a healed
+        member has made its first step. They are also compared when the averaged gradients are not `finite`,
+        because one member's corrupt state may be the cause, and the update would then corrupt all members
+        equally.
         """
         if not self.every or made.num_replicas == 1:
             return False

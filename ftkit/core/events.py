@@ -1,9 +1,9 @@
-"""Define the events that a member's state machine receives, and the effects that it returns.
+"""Define the inputs (events) and outputs (effects) of a replica group's state machine.
 
-`ftkit.core.machine.Member` handles an event and returns effects. An effect states what should be true in
-etcd, or what the ranks should know. The state machine repeats an effect until an event confirms it. Types
-with a tag are also the messages between the ranks of a replica group and their keeper
-(`ftkit.keeper.messages`).
+`ftkit.core.machine.Member` handles an event and returns effects. An effect is an action for the caller to
+perform: a write to etcd or a message to the ranks. The state machine repeats an etcd write until an event
+confirms the write. Types with a `tag` are also sent as messages between the ranks of a replica group and
+their keeper process (`ftkit.keeper.messages`).
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ class Listed(msgspec.Struct, frozen=True):
 
 
 class Ready(msgspec.Struct, frozen=True, kw_only=True):
-    """All ranks of the group are connected.
+    """The event that all ranks of the replica group have connected to their keeper process.
 
-    `running` is set when a new keeper replaces a dead one. It is the last quorum that was offered to the
-    ranks, even if they have left it. Their last message about that quorum follows immediately: `Entered`,
-    `Want` or `Goodbye`.
+    `running` is set only when this keeper replaces a keeper that died. It holds the last quorum that was
+    offered to the ranks, even if the ranks have since left that quorum. The ranks' last message about that
+    quorum (`Entered`, `Want` or `Goodbye`) is the next event.
     """
 
     record: Record
@@ -59,44 +59,47 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
 
     version: Version
     failed: str = ""
-    """The reason why their previous quorum ended; empty if they were in no quorum."""
+    """The reason why the ranks' previous quorum ended; empty if the ranks were in no quorum."""
     waited: bool = False
-    """Whether a rank had waited long for its peers when that quorum ended."""
+    """Whether a rank had been waiting a long time for its peers when the previous quorum ended."""
     left: int = 0
-    """The newest quorum that they were in. They enter no planned successor of it or of an older quorum."""
+    """The id of the newest quorum that the ranks were in.
+
+    The ranks refuse any quorum that was planned as the successor of that quorum or of an older one.
+    """
     salvages: bool = False
-    """See `Ticket.salvages`."""
+    """Whether the request is made by a background thread during a step; see `Ticket.salvages`."""
     shrink_only: bool = False
     few_will_do: bool = False
-    """See `Ticket.few_will_do`."""
+    """Whether a quorum smaller than `min_replicas` is acceptable; see `Ticket.few_will_do`."""
     unreached: tuple[str, ...] = ()
     """The members whose hosts a rank could not reach when the last quorum failed to connect.
 
     The rank sends a new request when this set changes.
     """
     trains_since: int | None = None
-    """See `Ticket.trains_since`."""
+    """The step since which the ranks have trained without skipping steps; see `Ticket.trains_since`."""
     offered: int | None = None
-    """The newest quorum that had been offered to the ranks when they asked; None if they do not report it.
+    """The id of the newest quorum that the ranks had been offered when they sent this request, or None.
 
-    A request that crosses an offer in transit is ignored, because the ranks will receive the offer. Ranks
-    that have discarded an offer count it here, and give the reason in `failed`.
+    If the keeper has meanwhile offered a newer quorum, it ignores the request, because the ranks will receive
+    that offer. An offer that the ranks have discarded also counts here, and `failed` then gives the reason.
     """
 
     def may_take(self, quorum: Quorum) -> bool:
-        """Return whether a quorum has replaced the quorum that the ranks have just abandoned.
+        """Return whether the ranks may enter `quorum`, which replaced the quorum that they just abandoned.
 
-        Requesting another quorum would abort this one for the members that wait in it, and they would then do
-        the same.
+        Requesting yet another quorum would abort `quorum` for the members that already wait in it, and those
+        members would then request another quorum in turn.
         """
         return self.offered is not None and self.offered < quorum.id and self.left < quorum.after
 
 
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
-    """The ranks have entered this quorum, either from another quorum or from outside.
+    """A message that the ranks have entered the quorum `quorum_id`.
 
-    `version` is a version that all its members have reached. It is known after the first committed step, or
-    when local training has started.
+    `version` is a state version that all members of the quorum have reached. The version is known after the
+    first committed step, or once local training (LocalSGD or DiLoCo) has started.
     """
 
     quorum_id: int
@@ -109,13 +112,14 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     quorum_id: int
     why: str
     waited: bool = False
-    """See `Want.waited`."""
+    """Whether the rank had been waiting a long time for its peers when the quorum failed."""
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
-    """The ranks want to leave. They keep training until a quorum without them is ready, if that is soon.
+    """A message that the ranks want to leave the job.
 
-    If `asked` is false, no operator requested it: the ranks have finished and only make way for the others.
+    The ranks keep training for a short time, until a quorum without them is ready. If `asked` is false, the
+    ranks are leaving because they have finished training, and not at an operator's request.
     """
 
     asked: bool = True
@@ -140,16 +144,17 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     how: str = "left"
     version: Version = FRESH
     planned: bool = False
-    """Whether the other members entered the next quorum at the same vote."""
+    """Whether the other members switched to a quorum without this group at this group's last commit vote."""
     finished: bool = False
     trains_since: int = 0
-    """See `Finished.trains_since`."""
+    """The step since which the ranks have trained without skipping steps."""
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """A rank's process has been suspended (SIGSTOP, a debugger) for `freeze_grace`, or has resumed.
+    """The event that a rank's process has been suspended for `freeze_grace` seconds, or has resumed.
 
-    A group that hangs (`core/hang.py`) is excluded in the same way.
+    Typical causes are SIGSTOP and debuggers. The same event excludes a hung replica group (`core/hang.py`)
+    from the quorum.
     """
 
     on: bool
@@ -157,7 +162,11 @@ class Frozen(msgspec.Struct, frozen=True):
 
 
 class Held(msgspec.Struct, frozen=True):
-    """The member key, and this ticket if given, were written under the current lease, or no longer exist."""
+    """The result of a `Hold` request, which writes or deletes this member's keys in etcd.
+
+    If `member` is true, the member key and the quorum request `ticket` (if any) are stored under the current
+    lease. Otherwise neither key exists.
+    """
 
     ticket: Ticket | None
     member: bool = True
@@ -165,18 +174,22 @@ class Held(msgspec.Struct, frozen=True):
 
 
 class Vanished(msgspec.Struct, frozen=True):
-    """The `Depart` transaction has succeeded."""
+    """The event that etcd has recorded this member's departure, as requested by `Depart`."""
 
 
 class ProposalFailed(msgspec.Struct, frozen=True):
-    """A proposal failed because a key that it compared had changed. The watch will deliver the change."""
+    """The event that a proposed quorum was not written, because an etcd key had changed in the meantime.
+
+    The etcd watch will deliver the changed key.
+    """
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """etcd has been silent for a while, or responds again. The cached view of its keys may be stale.
+    """The event that etcd has stopped responding (`on`), so that cached keys may be stale, or responds again.
 
-    The keeper sends this before any other event once the last answered keep-alive is older than the lease's
-    TTL, including after its own process was suspended. No member is evicted based on a stale view (I3).
+    Once the last answered keep-alive is older than the lease's TTL, the keeper sends this event before any
+    other. That includes the case in which the keeper process itself was suspended. No member is evicted while
+    the cache may be stale (I3).
     """
 
     on: bool
@@ -196,16 +209,17 @@ Event: TypeAlias = (
 
 
 class Hold(msgspec.Struct, frozen=True):
-    """Ask etcd to hold the member key and the ticket under this member's lease; None deletes a key.
+    """A request to store this member's key and its quorum request (ticket) in etcd, under its lease.
 
-    The answer is `Held`. A delayed copy of an older `Hold` must not undo a newer one, so the write is guarded
-    by the revisions of both keys.
+    A field that is None deletes the corresponding key. The keeper answers with `Held`. The write is
+    conditional on the revisions of both keys, so that a delayed copy of an older `Hold` cannot undo a newer
+    one.
     """
 
     record: Record | None
     ticket: Ticket | None
     occasion: int = 0
-    """How often the keys had to be rewritten. Two equal `Hold` effects are repetitions of one request."""
+    """A counter that grows whenever the keys must be rewritten, to tell a new request from a retry."""
 
 
 class Depart(msgspec.Struct, frozen=True):
@@ -220,7 +234,7 @@ class Depart(msgspec.Struct, frozen=True):
 
 
 class PutAbort(msgspec.Struct, frozen=True):
-    """Ask etcd to write `abort`, unless it already holds an abort for this quorum or a later one."""
+    """A request to write `abort` to etcd, unless etcd already has an abort for this or a later quorum."""
 
     abort: Abort
 
@@ -247,7 +261,10 @@ class PutQuorum(msgspec.Struct, frozen=True):
 
 
 class WatchTickets(msgspec.Struct, frozen=True):
-    """Start or stop watching `tickets/` in etcd. Only proposers watch it."""
+    """A request to start or stop watching the members' quorum requests (`tickets/`) in etcd.
+
+    Only the members that propose quorums watch these keys.
+    """
 
     on: bool
 
@@ -259,10 +276,10 @@ class AckControl(msgspec.Struct, frozen=True):
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
-    """An instruction to the ranks to enter this quorum, with the records of the members to connect to.
+    """A message that tells the ranks to enter a quorum, with the addresses (`records`) of its members.
 
-    Ranks that are training enter it at the first vote in which all members of their quorum are ready. See
-    `Quorum.after`.
+    Ranks that are still training in another quorum switch at the first commit vote in which all members of
+    that other quorum are ready to switch. See `Quorum.after`.
     """
 
     quorum: Quorum
@@ -275,11 +292,11 @@ class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
     quorum_id: int
     why: str
     left_out: bool = False
-    """Whether the other members have continued without this group, whose step then cannot be salvaged."""
+    """Whether the other members have continued without this group, which must then discard its step."""
 
 
 class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
-    """A notice to the ranks of the members whose keys are missing without proof of death, if any."""
+    """A message that tells the ranks which members have lost their etcd key but are not known to be dead."""
 
     quorum_id: int
     names: tuple[str, ...]
@@ -292,10 +309,10 @@ class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
 
 
 class Leave(msgspec.Struct, frozen=True, tag="leave"):
-    """An instruction to the ranks to leave the job.
+    """A message that tells the ranks to leave the job.
 
-    The reason is an operator's request, for the next step boundary (`drain`) or for now (`evict`), or that
-    the other members have `finished`.
+    `what` is `drain` if an operator asked them to leave at the next step boundary, `evict` if an operator
+    asked them to leave immediately, or `finished` if the other members have finished training.
     """
 
     what: str

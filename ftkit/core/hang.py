@@ -1,11 +1,11 @@
-"""Decide whether a replica group hangs, which means that its peers wait for it while it makes no progress.
+"""Decide whether a replica group hangs, which means that it makes no progress while its peers wait for it.
 
-The module is pure, and time is an argument. A long phase alone is never a hang, because it may be equally
-long on all replicas. A group hangs only if a peer has also *complained*: the peer has waited for a long time
-in a quorum that then failed, or has continued without this group (`Member.complaint`).
+A slow phase alone is never a hang, because the phase may be equally slow on all replicas. There must also be
+evidence from a peer, called a complaint (`Member.complaint`): either the peer waited a long time in a quorum
+that then failed, or the peer has continued without this group.
 
-A hung group is first excluded, which it can recover from by healing. It is killed only if it then stays
-without progress.
+A hung group is first excluded from the quorum, and can rejoin by healing. The group is killed only if it
+still makes no progress after the exclusion. The module does no I/O, and the caller passes in the time.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from enum import Enum
 from typing import NamedTuple
 
 PATIENCE = 0.75
-"""The share of a collective's time limit from which a wait counts as long.
+"""The fraction of a collective's timeout after which a wait for peers counts as long.
 
-It is less than 1, because the members begin to wait at different times, and the first timeout ends all waits.
+The value is below 1 because members start waiting at different times, and the first member to time out ends
+the wait for all members.
 """
 
 
@@ -26,11 +27,11 @@ class Activity(NamedTuple):
     progress: object
     """A value that changes whenever one of the threads makes progress."""
     waits: bool
-    """Whether one of them waits for other groups."""
+    """Whether any training thread is waiting for other replica groups."""
     asks: bool
-    """Whether all of them wait for a quorum."""
+    """Whether all training threads are waiting for a quorum."""
     allowed_s: float = 0.0
-    """How long the current section may keep the peers waiting; 0 outside of a section."""
+    """The seconds for which the current `Manager.section` may keep peers waiting; 0 outside a section."""
 
 
 class Verdict(Enum):
@@ -42,10 +43,10 @@ class Verdict(Enum):
 
 
 class HangDetector:
-    """The record of how long one group has been without progress, and whether a peer has complained."""
+    """A tracker of how long a replica group has made no progress, and whether peers are waiting for it."""
 
     def __init__(self, patience_s: float, grace_s: float) -> None:
-        """A group is excluded after `patience_s` at the earliest, and is killed `grace_s` later."""
+        """Set the idle time before a group is excluded (`patience_s`), and from then until it is killed."""
         self._patience_s = patience_s
         self._grace_s = grace_s
         self.hangs = False

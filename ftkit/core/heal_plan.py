@@ -21,13 +21,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     version: Version
     """The highest version in the quorum. All members continue from this state."""
     sources: tuple[str, ...]
-    """The replica ids that hold this state. All of them serve it, so that the transfer can be striped."""
+    """The ids of the replicas that hold the newest state. Each of them sends a part of it during a heal."""
     healing: tuple[str, ...]
-    """The replica ids that must receive this state."""
+    """The ids of the replicas that must receive the newest state."""
     heals: bool
     """Whether this member is in `healing`."""
     drifted: tuple[str, ...] = ()
-    """The members in `healing` that have this version, but whose state has diverged from the sources'."""
+    """The members that must heal because their state has diverged, although their version is the newest."""
 
 
 def plan(

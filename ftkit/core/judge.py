@@ -12,7 +12,7 @@ from ftkit.core.seen import Seen
 
 
 def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, frozen: bool) -> str | None:
-    """Return why this member must decline the current quorum, which includes it, or None."""
+    """Return the reason why this member must decline a new quorum that includes it, or None to accept."""
     seat = seen.seat(replica_id)
     if frozen:
         return "it is frozen"
@@ -27,10 +27,10 @@ def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, fro
 
 
 def is_superseded(quorum: Quorum, newest: Quorum | None, *, goes_on: bool) -> bool:
-    """Return whether a newer quorum has ended `quorum`.
+    """Return whether the quorum `newest` has replaced `quorum`.
 
-    A planned quorum does not end the running quorum until the members enter it. `goes_on` says whether this
-    member takes part in that planned change.
+    A successor that was planned during training replaces `quorum` only when the members switch to the
+    successor. `goes_on` says whether this member takes part in that switch.
     """
     if newest is None or newest.id <= quorum.id:
         return False
@@ -40,10 +40,10 @@ def is_superseded(quorum: Quorum, newest: Quorum | None, *, goes_on: bool) -> bo
 def end_of(
     seen: Seen, replica_id: str, quorum: Quorum, following: Quorum | None = None, *, leaving: bool = False
 ) -> str | None:
-    """Return why a quorum that the ranks are in, or are about to enter, has ended, or None.
+    """Return the reason why `quorum` has ended, or None if it has not.
 
-    `following` is the quorum that the ranks enter next. A member that it excludes may leave without ending
-    the running quorum.
+    `quorum` is the quorum that the ranks are in or are about to enter, and `following` is its planned
+    successor. A member that is not part of `following` may leave without ending `quorum`.
     """
     newest = seen.quorum
     if newest is not None and is_superseded(
@@ -74,9 +74,9 @@ def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
 
 
 def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
-    """Return whether etcd has lost the quorum `last`, and members that do not know it are training.
+    """Return whether etcd has lost the quorum `last`, and other replicas have restarted the job without it.
 
-    Their quorum may have the same id as `last`.
+    The quorum of those replicas may have the same id as `last`.
     """
     newest = seen.quorum
     if last is None or newest is None or newest.id > last.id or seen.is_current(last):
@@ -109,7 +109,7 @@ def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
 
 
 def final_step(seen: Seen, run: Run) -> int | None:
-    """Return the step at which the job has finished, or None if a member that asks may still train (I11)."""
+    """Return the step at which the job finished, or None if a waiting member may still train (I11)."""
     finished = seen.finished
     if finished is None or not run.has_ended(finished):
         return None
@@ -123,11 +123,11 @@ def final_step(seen: Seen, run: Run) -> int | None:
 
 
 def _may_train_on(ticket: Ticket, finished: Finished, run: Run) -> bool:
-    """Return whether a member's request for more steps outweighs another member's report of the end.
+    """Return whether a member may keep training although another member has reported the end of the job.
 
-    A replica that joined in the middle of a loop may count its iterations differently from the others. The
-    replica that has trained longer therefore decides where the job ends. Replicas that have trained equally
-    long may have different amounts of data, and the one with more data continues.
+    A replica that joined in the middle of a loop may count its iterations differently from the others, so the
+    replica that has trained longer decides where the job ends. If both have trained equally long, they may
+    have different amounts of data, and the replica with more data continues.
     """
     step, final = ticket.version.step, finished.version.step
     if step > final:

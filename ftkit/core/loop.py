@@ -1,9 +1,9 @@
-"""Track whether all members are at the same position in a training loop that has several steps per round.
+"""Track whether all members are at the same step of a loop iteration that has several optimizer steps.
 
-A script may step one optimizer after another, as in a GAN. When a step is lost, some members may be inside it
-while others are about to begin it. The former would continue with the next step and average the gradients of
-different parameters. Members that are not at the top of their loop therefore run to the top without
-committing.
+A script may step one optimizer after another, as in a GAN. When a quorum fails, some members may be inside a
+step while other members have not begun that step. The members inside the step would move on to the next
+optimizer, and the replicas would then average gradients of different parameters. To prevent that, members
+that are in the middle of an iteration run to its end without committing any step.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ class Loop:
 
     def __init__(self) -> None:
         self.place = 0
-        """The position of the running or next step; 0 is the top, where joining replicas begin."""
+        """The index of the current or next step in the loop iteration. Joining replicas begin at index 0."""
         self.astray = False
-        """Whether the peers are at another position, so no step counts until this rank is at the top."""
+        """Whether the peers are at another step, so that nothing is committed until the next iteration."""
         self.is_ahead = False
-        """Whether this rank must wait for another rank of its group that is still in a lost step."""
+        """Whether this rank must wait for another rank of its group that is still in a failed step."""
         self._has_begun = False
         """Whether the step at `place` has begun, even if it is already lost."""
         self.has_top = False
-        """Whether the script returns to a first step; otherwise all positions are equivalent."""
+        """Whether the script's loop has a known first step. If not, all positions count as equal."""
 
     def begin(self) -> None:
         """Record that a step begins."""
@@ -36,7 +36,7 @@ class Loop:
         self.astray = self.astray and following > 0
 
     def greeting(self) -> list[int]:
-        """Return the numbers to send to the members; their elementwise maximum is passed to `met`."""
+        """Encode this rank's loop position for a MAX all-reduce over the members, whose result `met` takes."""
         position = 2 * self.place + self._has_begun if self.has_top else 0
         return [position, -position]
 
@@ -46,10 +46,13 @@ class Loop:
         self.astray = last != -first and (self.place > 0 or self._has_begun)
 
     def group_status(self) -> list[int]:
-        """Return the numbers to send within the group; their maximum is passed to `apply_group_status`."""
+        """Encode this rank's loop status for a MAX all-reduce within the group; see `apply_group_status`."""
         return [int(self.astray), int(self._has_begun)]
 
     def apply_group_status(self, words: Sequence[int]) -> None:
-        """Run the same steps as the other ranks of the group, which share collectives such as FSDP's."""
+        """Adopt the replica group's combined loop status, so that all its ranks run the same steps.
+
+        The ranks must stay in step because they share collectives, such as those of FSDP.
+        """
         astray, has_begun = words
         self.astray, self.is_ahead = bool(astray), has_begun > self._has_begun

@@ -1,9 +1,8 @@
-"""Determine which ranks of a quorum's members average and vote together. Such a set is called a plane.
+"""Determine which ranks across the replica groups all-reduce together. Such a set of ranks is called a plane.
 
-A plane usually consists of the ranks with the same group rank, one from each group. If the groups shard the
-model differently, a rank has no counterpart in the other groups, and all ranks of all groups form one plane.
-
-The module is pure: every rank derives the same planes from the same quorum and the same records.
+A plane usually consists of one rank from each group, all with the same group rank. If the groups shard the
+model differently, a rank has no counterpart in the other groups, so all ranks of all groups form a single
+plane. The module does no I/O, and every rank derives the same planes from the same quorum and member records.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
     rank: int
     size: int
     groups: tuple[range, ...] = ()
-    """If the groups shard the model differently: the positions of each group's ranks in the plane."""
+    """The range of plane ranks of each replica group; empty if all groups shard the model identically."""
     group: int = 0
     """The index of this rank's group in `groups`."""
 
@@ -34,7 +33,7 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plane_of(quorum: Quorum, records: Mapping[str, Record], replica_id: str, group_rank: int) -> Plane:
-    """Return the plane of one rank of one member of the quorum."""
+    """Return the set of ranks (plane) with which the given rank all-reduces across replica groups."""
     ids = [seat.replica_id for seat in quorum.seats]
     own = ids.index(replica_id)
     if len({records[name].cut for name in ids}) == 1:

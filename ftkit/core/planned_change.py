@@ -1,8 +1,9 @@
-"""Decide on planned changes, in which replicas join or leave while the other members keep training.
+"""Decide on planned quorum changes, in which replicas join or leave while the other members keep training.
 
-The remaining members need no ticket. They connect to each other while they compute, and enter the new quorum
-at the first vote in which all of them are ready, however long a step takes. The module is pure, like
-`quorum`, which decides when the members have stopped training.
+The remaining members do not have to stop and request a new quorum. They connect to the new quorum in the
+background, and switch to it at the first commit vote in which all of them are ready, however long a step
+takes. The module does no I/O. The module `quorum` handles the other case, in which the members have stopped
+training.
 """
 
 from __future__ import annotations
@@ -11,11 +12,14 @@ from ftkit.core.model import Policy, Quorum, Seat, Ticket, Version
 from ftkit.core.quorum import Propose, View, Wait, describe, is_live, next_id, obituary, standing_ticket
 
 UNSEEN_S = 1.0
-"""How long a joining replica's key may be missing before it is dropped, since the watch may lag."""
+"""The seconds for which a joining replica's etcd key may be missing before the replica is dropped.
+
+The delay allows for a lagging etcd watch.
+"""
 
 
 PAUSE_S = 1.0
-"""The minimum age of a quorum before replicas join, so that a fast-growing job admits them in batches."""
+"""The seconds that a quorum must last before more replicas join, so that they are admitted in batches."""
 
 
 def follow(

@@ -1,6 +1,7 @@
-"""Decide when a member proposes the next quorum: when the rules allow it and it is this member's turn.
+"""Decide when a member writes its proposal for the next quorum to etcd.
 
-The module is pure. Its inputs are the cached view of etcd and the time.
+Up to three members may propose, each with a different delay. The module does no I/O: its inputs are the
+cached etcd keys and the current time.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ftkit.core.seen import Seen
 AtWork = tuple[Quorum, Version]
 
 PROPOSE_STAGGER_S = 0.1
-"""The extra delay of the second and of the third proposer. The first proposer usually does the work."""
+"""The seconds by which each backup proposer of a quorum waits longer than the proposer before it."""
 
 
 class Proposing:
@@ -29,7 +30,7 @@ class Proposing:
         self._policy = policy
         self._ready_since: float | None = None
         self._begun = (0, 0.0)
-        """The id of the quorum in which this member trains, and the time at which it started to."""
+        """The id of the quorum in which this member trains, and the time at which that training began."""
 
     def look(
         self, seen: Seen, at_work: AtWork | None, run: Run, place: int, now: float

@@ -1,6 +1,7 @@
-"""Cache what the watches of etcd have reported, with timestamps, and which effects were emitted.
+"""Cache the job's etcd keys for a replica group's state machine, and schedule retries of its etcd writes.
 
-The module is pure. It is the memory of the state machine, and makes no decisions.
+`Seen` holds the keys that etcd watches have reported, with timestamps. `Repeater` remembers which actions the
+state machine has already requested. The module does no I/O and makes no protocol decisions.
 """
 
 from __future__ import annotations
@@ -15,15 +16,21 @@ from ftkit.core.model import Abort, Control, Quorum, Record, Seat, Ticket
 from ftkit.core.quorum import View, is_live, standing_ticket
 
 RETRY_S = 0.5
-"""An unconfirmed effect is repeated after this time. The interval then doubles with each repetition."""
+"""The seconds until an unconfirmed etcd write is first retried. The delay doubles with each retry."""
 
 MOST_RETRY_S = 2.0
 
 RECORD_GRACE_S = 1.0
-"""How long the members of a new quorum may be unknown, due to a lagging watch, before it is declined."""
+"""The seconds to wait for the etcd keys of a new quorum's members before declining that quorum.
+
+The keys may arrive later than the quorum, because etcd watches can lag.
+"""
 
 ENTER_S = 0.05
-"""While a planned quorum is this new, members may still be entering the quorum that it replaces."""
+"""The seconds for which a joining replica keeps waiting in a planned quorum that was just replaced.
+
+During that time, the other members may still be entering the replaced quorum.
+"""
 
 
 class Seen(View):
@@ -49,7 +56,10 @@ class Seen(View):
     """The members whose last ticket was written to salvage a step."""
 
     def absorb(self, event: ev.Listed | ev.Changed, now: float) -> None:
-        """Apply a listing or a change. The cost of one member's change does not depend on the job's size."""
+        """Update the cache from a full listing of etcd keys, or from a change to one key.
+
+        The cost of a change to one member's key does not depend on the number of members.
+        """
         if isinstance(event, ev.Changed):
             self._absorb_change(event)
         else:
@@ -109,7 +119,7 @@ class Seen(View):
             self._look_at(name, now)
 
     def _look_at(self, name: str, now: float) -> None:
-        """Update the times since which a member has held a ticket, and since which its seat is empty."""
+        """Update the times at which a member requested a quorum and at which its etcd key went missing."""
         ticket = standing_ticket(self, name)
         if ticket is not None and ticket.salvages:
             self._salvaging.add(name)
@@ -139,17 +149,17 @@ class Seen(View):
         return {"epoch", "members"} <= self.listed
 
     def note_own(self, ticket: Ticket, now: float) -> None:
-        """Count this member's own ticket before etcd has stored it.
+        """Add this member's own quorum request (ticket) to the cache before etcd has stored the request.
 
-        If every write of the ticket is lost, the only holder of the newest state would otherwise propose a
-        quorum that excludes itself.
+        Otherwise, if every write of the request were lost, the only member with the newest state could
+        propose a quorum that excludes itself.
         """
         if self.tickets.get(ticket.replica_id) != ticket:
             self.tickets[ticket.replica_id] = ticket
             self._look_at(ticket.replica_id, now)
 
     def forget_tickets(self) -> None:
-        """Drop the tickets, because they are no longer watched."""
+        """Drop the cached quorum requests (tickets), because their etcd keys are no longer watched."""
         self.listed.discard("tickets")
         self.tickets.clear()
         self.tickets_seen.clear()
@@ -176,15 +186,19 @@ class Seen(View):
         return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
 
     def earlier(self, name: str, incarnation: str) -> str:
-        """Return the earlier incarnation of `name` in the quorum, if `incarnation` now holds that name."""
+        """Return the incarnation that the current quorum lists for `name`, if `incarnation` has replaced it.
+
+        An incarnation identifies one start of a replica. If no such replacement happened, the result is "".
+        """
         own, seat = self.members.get(name), self._seats.get(name)
         holds = own is not None and own.incarnation == incarnation
         return seat.incarnation if holds and seat is not None and seat.incarnation != incarnation else ""
 
     def in_doubt(self, quorum: Quorum) -> list[Seat]:
-        """Return the seats of a quorum whose members may be missing or dead, in order.
+        """Return the entries (seats) of the quorum's members that may be missing or dead, in rank order.
 
-        For the current quorum these are only a few seats. For any other quorum the result is all seats.
+        For the current quorum, the cache narrows these down to a few members. For any other quorum, all
+        members are returned.
         """
         if not self.is_current(quorum):
             return list(quorum.seats)
@@ -201,19 +215,19 @@ def _date(times: dict[str, float], name: str, holds: bool, now: float) -> None:
 
 
 class Repeater:
-    """Decide when to emit an effect: when it is new, and repeatedly while it is still needed.
+    """A retry schedule for the actions (effects), such as etcd writes, that the state machine requests.
 
-    The first repetition comes after `RETRY_S`, and later repetitions back off, so that they do not add load
-    to an overloaded etcd.
+    A new action is due immediately. If the same action is still needed after `RETRY_S` seconds, it is due
+    again. Later retries back off, so that they do not add load to an overloaded etcd.
     """
 
     def __init__(self) -> None:
-        """Start with no emitted effects."""
+        """Start with an empty history of requested actions."""
         self._last: dict[str, tuple[object, float, float]] = {}
-        """For each slot: the last effect, when it was emitted, and the delay until its repetition."""
+        """For each kind of action: the last action, the time of its request, and the delay until a retry."""
 
     def due(self, slot: str, effect: object, now: float, *, once: bool = False) -> bool:
-        """Return whether `effect` should be emitted now. With `once`, it is emitted only if it is new."""
+        """Return whether the action `effect` is new or due for a retry. With `once`, it is never retried."""
         rest = RETRY_S
         last = self._last.get(slot)
         if last is not None and last[0] == effect:
@@ -224,5 +238,5 @@ class Repeater:
         return True
 
     def clear(self, slot: str) -> None:
-        """Forget the last effect of a slot, so that the next effect is emitted immediately."""
+        """Forget the last action of the kind `slot`, so that the next action of that kind is due at once."""
         self._last.pop(slot, None)

@@ -1,6 +1,6 @@
-"""Encode and evaluate the vote that ends each step.
+"""Encode and evaluate the commit vote, in which the replicas decide whether to apply a step's update.
 
-The module is pure. The caller reduces the ballots with one MAX all-reduce.
+The module does no I/O. The caller combines the replicas' ballots with one MAX all-reduce.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     commit: bool
     next: int
-    """The quorum that all members are ready to enter, or the running quorum if they do not agree."""
+    """The id of the quorum that all members are ready to enter, or the current id if they disagree."""
     why: str = ""
     """The reason why the step is not committed."""
     differ: bool = False
@@ -23,11 +23,12 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, taken: int = 0) -> list[int]:
-    """Return one member's ballot, which is reduced over all members with an element-wise MAX.
+    """Encode one member's commit vote as integers, to be combined over all members by a MAX all-reduce.
 
-    The negated copies turn MAX into MIN, which reveals any disagreement. `next` is the quorum that this
-    member is ready to enter, or the running quorum. `taken` identifies the samples of the step. `digest` is a
-    hash of the state before the step, in the steps in which states are compared.
+    Values are also included negated, so that the result holds both their maximum and their minimum, which
+    reveals any disagreement. `next` is the id of the quorum that this member is ready to enter, or else the
+    current quorum's id. `taken` identifies the samples of the step. `digest` is a hash of the state before
+    the step, and is given only in steps that compare states.
     """
     return [int(not ok), next, -next, step, -step, quorum_id, -quorum_id, digest, -digest, taken, -taken]
 
