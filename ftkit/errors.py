@@ -37,7 +37,7 @@ class JobMismatch(FtkitError):
 
 
 class Overtaken(FtkitError):
-    """This replica arrived too late: its script trains several times, and the peers are in a later training.
+    """The script runs several trainings in sequence, and the peers are already in a later one.
 
     `with Manager(...)` suppresses this error and skips the rest of its block, so the script continues with
     its next training. The framework adapters do the same.

@@ -109,11 +109,11 @@ class Manager(DeprecatedManagerNames):
     # -- the step ----------------------------------------------------------------------------------
 
     def start_step(self) -> int:
-        """Begin a step, after joining a quorum and healing if necessary; do nothing if a step is running.
+        """Begin a step unless one is in progress, first joining a quorum and healing if necessary.
 
         Return the number of committed steps, which is the same on all replicas, including one that has just
-        healed. Compute step-dependent values from it, not from an earlier `current_step()`. The call needs no
-        communication while the quorum is unchanged.
+        healed. Compute step-dependent values from this number, not from an earlier `current_step()`. The call
+        needs no communication while the quorum is unchanged.
 
         Raises:
             Left: this group was drained or has received SIGTERM; it is a SystemExit with code 0.
@@ -125,7 +125,10 @@ class Manager(DeprecatedManagerNames):
         return self._engine.start_step()
 
     def join(self) -> None:
-        """Join a quorum and heal without beginning a step; it is idempotent and raises like `start_step`."""
+        """Join a quorum and heal if necessary, without beginning a step.
+
+        Calling this method again has no effect. It raises the same errors as `start_step`.
+        """
         self._engine.join()
 
     start_quorum = start_step
@@ -157,15 +160,16 @@ class Manager(DeprecatedManagerNames):
     def average_metrics(
         self, metrics: Mapping[str, float | torch.Tensor], *, weight: float = 1.0, by_all_ranks: bool = False
     ) -> dict[str, float]:
-        """Average a few numbers over the replicas, within or between steps; all get the same result.
+        """Average a few numbers over the replicas, and return the same averages on every replica.
 
-        All replicas must call this at the same place with the same names. `weight` is the weight of this
-        replica's numbers, such as its number of samples. If all weights are zero, the averages are NaN.
-        Before the first step, the call joins the job.
+        All replicas must call this method at the same place in the script with the same names, either within
+        a step or between steps. `weight` is the weight of this replica's numbers, such as its number of
+        samples. If all weights are zero, the averages are NaN. Before the first step, the call joins the job.
 
-        If a replica is lost between steps, the others average without it. If it is lost within a step, they
-        get their own numbers back and repeat the step. Groups of several ranks also get their own numbers
-        back between steps, unless every rank makes the call with `by_all_ranks=True`.
+        If a replica fails between steps, the remaining replicas average without it. If a replica fails within
+        a step, the call returns the caller's numbers unaveraged, and the step is repeated. In replica groups
+        of several ranks, a failure between steps also returns the numbers unaveraged, unless every rank makes
+        the call with `by_all_ranks=True`.
         """
         self._engine.refuse_in_local_training()
         self._engine.finish_update()
@@ -179,7 +183,9 @@ class Manager(DeprecatedManagerNames):
         return averages
 
     def set_weight(self, w: float) -> None:
-        """Give this replica the weight `w` in the step's averages; all must call it before the backward pass.
+        """Set the weight of this replica's gradients in the averages of the current step.
+
+        All replicas must call this method before the backward pass.
 
         Raises:
             FtkitError: `w` is negative or not finite, or all weights are zero.
@@ -188,19 +194,22 @@ class Manager(DeprecatedManagerNames):
         self._engine.step.set_weight(w)
 
     def should_commit(self) -> bool:
-        """Vote on the step and return the result; if it is True, the caller must apply the update."""
+        """Vote with the other replicas on committing the step. If the result is True, apply the update."""
         return self._engine.should_commit()
 
     def finish_step(self, error: BaseException | None = None) -> None:
-        """Report that the update was applied, or that it failed partway, in which case this replica heals.
+        """Report that the optimizer update was applied, or pass the `error` that interrupted it.
 
-        `ftkit.Optimizer` calls this. If it is not called, the next `start_step` assumes that the update was
-        applied.
+        After an error, this replica heals from a peer. `ftkit.Optimizer` calls this method. If nothing calls
+        it, the next `start_step` assumes that the update was applied.
         """
         self._engine.finish_step(error)
 
     def report_error(self, e: Exception, *, at_once: bool = True) -> None:
-        """Fail this step, so that all replicas repeat it; with `at_once`, they abort it before the vote."""
+        """Mark the current step as failed, so that all replicas repeat it.
+
+        With `at_once`, the replicas abort the step immediately instead of at the commit vote.
+        """
         self._engine.step.report_error(e, at_once=at_once)
 
     def errored(self) -> Exception | None:
@@ -210,10 +219,11 @@ class Manager(DeprecatedManagerNames):
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.
 
-        `ftkit status` shows the name. Within the section, `timeout` replaces the limits for a hang: the
-        replica is killed after that many seconds without progress, and not before. Without `timeout`, it
-        counts as hung only if its peers wait for it, after ten times the manager's `timeout`. Sections may be
-        nested, and an inner section without `timeout` keeps the outer limit.
+        `ftkit status` shows the name of the section. If `timeout` is given, it replaces the usual limits of
+        hang detection: the replica is killed after that many seconds without progress, and not before.
+        Without `timeout`, the replica counts as hung only if peers are waiting for it and ten times the
+        manager's `timeout` has passed. Sections may be nested, and an inner section without `timeout` keeps
+        the outer limit.
 
         Raises:
             ConfigError: the name is empty, or `timeout` is not a positive number.
@@ -232,21 +242,21 @@ class Manager(DeprecatedManagerNames):
 
     @property
     def quorum_id(self) -> int:
-        """The id of the running step's quorum, 0 before the first."""
+        """The id of the current step's quorum, or 0 before this replica has joined a quorum."""
         return self._engine.quorum_id
 
     @property
     def epoch(self) -> int:
-        """The older name of `quorum_id`; it does not count passes over the data."""
+        """An older name for `quorum_id`. This is not a training epoch (a pass over the dataset)."""
         return self.quorum_id
 
     @property
     def version(self) -> Version:
-        """The version of the live state: the quorum of its last commit, and the step."""
+        """The version of this replica's state: the id of the quorum that last committed, and the step."""
         return self._engine.step.rank.version
 
     def members(self) -> tuple[str, ...]:
-        """Return the names of the replica groups in the running step, in the order of their ranks.
+        """Return the names of the replica groups in the current step, in the order of their ranks.
 
         Raises:
             FtkitError: this replica has not joined a quorum yet. `num_participants` and `participating_rank`
@@ -256,24 +266,24 @@ class Manager(DeprecatedManagerNames):
         return self._engine.step.quorums.members()
 
     def num_participants(self) -> int:
-        """Return how many replica groups contribute to the running step."""
+        """Return how many replica groups contribute to the current step."""
         self._engine.need_quorum()
         return self._engine.step.num_replicas()
 
     def planned_replicas(self) -> int:
-        """Return the number of replica groups for which to size epochs and schedules.
+        """Return the number of replica groups to assume when computing epoch lengths and schedules.
 
-        It follows from the setting `expected_replicas`, is the same on all members, and does not change when
-        replicas join or leave. It is available before the first step.
+        The number is derived from the setting `expected_replicas`. It is the same on all members, does not
+        change when replicas join or leave, and is available before the first step.
         """
         return self._engine.bootstrap.planned_replicas()
 
     def participating_rank(self) -> int:
-        """Return this replica group's rank among the groups in the running step."""
+        """Return this replica group's rank among the groups in the current step."""
         return self._engine.participating_rank()
 
     def is_participating(self) -> bool:
-        """Return whether this group is in a quorum; members always contribute, because they heal first."""
+        """Return whether this group is in a quorum, and therefore contributes its gradients to each step."""
         return self._engine.step.rank.plan is not None
 
     def is_checkpoint_writer(self) -> bool:
@@ -367,18 +377,19 @@ class Manager(DeprecatedManagerNames):
     # -- hooks -------------------------------------------------------------------------------------
 
     def on_commit(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` after each committed update; use it for logs, not for replicated state.
+        """Call `fn()` or `fn(step)` after each committed update, for example to write logs.
 
-        In all hooks, `fn` receives `current_step()` if it has a parameter without a default.
+        Do not change replicated state in `fn`. In this and the other step hooks, `fn` receives
+        `current_step()` if `fn` has a parameter without a default.
         """
         self._engine.commits.add(fn)
 
     def on_abort(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` after each failed vote."""
+        """Call `fn()` or `fn(step)` each time the commit vote fails and the step is discarded."""
         self._engine.aborts.add(fn)
 
     def on_vote(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` just before each vote; if it raises, the vote is not cast."""
+        """Call `fn()` or `fn(step)` just before each commit vote. If `fn` raises, no vote is cast."""
         self._engine.before_votes.add(fn)
 
     def on_heal(self, fn: Hook) -> None:
@@ -395,10 +406,11 @@ class Manager(DeprecatedManagerNames):
     # -- shutdown ----------------------------------------------------------------------------------
 
     def shutdown(self) -> None:
-        """Leave the job gracefully and free all resources; it is idempotent, and runs when the context exits.
+        """Leave the job gracefully and free all resources.
 
-        Unless an exception is being handled, the group that writes checkpoints records here that training has
-        finished. A replica of the same `run_id` that restarts later then exits instead of training again.
+        This method is idempotent, and is called at the end of a `with` block. Unless an exception is being
+        handled, the group that writes checkpoints also records that training has finished. A replica with the
+        same `run_id` that restarts later then exits instead of training again.
         """
         self._engine.shutdown()
 

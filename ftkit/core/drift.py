@@ -1,5 +1,4 @@
-"""Find the replicas whose state has diverged although they are at the same step, and choose the correct
-state.
+"""Find replicas whose state has diverged although they are at the same step, and choose the correct state.
 
 The module only compares hashes and does no I/O. `ftkit.runtime.digest` computes the hash of a state.
 """
@@ -78,8 +77,7 @@ class Drift:
         """Whether this member has diverged twice in a row, although it healed after the first time."""
         self._healed_at = 0
         self._drifted_at: int | None = None
-        """The step at which this member healed after diverging; reset once it passes a periodic comparison.
-        """
+        """The step at which this member healed after diverging; reset after a successful periodic check."""
 
     def votes(self, step: int, made: Plan, *, finite: bool = True) -> bool:
         """Return whether the commit vote of this step also compares the members' state hashes.

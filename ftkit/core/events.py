@@ -185,11 +185,11 @@ class ProposalFailed(msgspec.Struct, frozen=True):
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """The event that etcd has stopped responding (`on`), so that cached keys may be stale, or responds again.
+    """The event that etcd has stopped responding (`on` is true) or responds again (`on` is false).
 
-    Once the last answered keep-alive is older than the lease's TTL, the keeper sends this event before any
-    other. That includes the case in which the keeper process itself was suspended. No member is evicted while
-    the cache may be stale (I3).
+    While etcd does not respond, the cached keys may be stale, and no member is evicted (I3). Once the last
+    answered keep-alive is older than the lease's TTL, the keeper sends this event before any other. That
+    includes the case in which the keeper process itself was suspended.
     """
 
     on: bool

@@ -74,7 +74,7 @@ def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
 
 
 def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
-    """Return whether etcd has lost the quorum `last`, and other replicas have restarted the job without it.
+    """Return whether etcd has lost the quorum `last`, and other replicas have since restarted the job.
 
     The quorum of those replicas may have the same id as `last`.
     """

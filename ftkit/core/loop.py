@@ -36,7 +36,7 @@ class Loop:
         self.astray = self.astray and following > 0
 
     def greeting(self) -> list[int]:
-        """Encode this rank's loop position for a MAX all-reduce over the members, whose result `met` takes."""
+        """Encode this rank's loop position for a MAX all-reduce over the members; see `met`."""
         position = 2 * self.place + self._has_begun if self.has_top else 0
         return [position, -position]
 

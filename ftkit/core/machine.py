@@ -1,12 +1,12 @@
-"""Run a replica group's state machine, which turns the keeper's events into effects.
+"""Run a replica group's state machine, which turns events into actions (effects) for the keeper process.
 
-The module is pure: it has no I/O or threads, and time is an argument. The same state machine runs in the
-keeper and in the simulation. A group is in one of four states:
+The module has no I/O or threads, and the caller passes in the time. The same state machine runs in the keeper
+and in the simulation. A group is in one of four states:
 
-    absent    Not all ranks are connected, or the group is frozen. It holds no keys.
+    absent    Not all ranks are connected, or the group is suspended. It has no keys in etcd.
     running   The ranks train in a quorum, and may already know its planned successor (`following`).
-    wanting   The ranks are at a step boundary. The group holds a ticket until a quorum includes it.
-    gone      The proof of death has been written, or is being written.
+    wanting   The ranks are at a step boundary, and have requested a quorum (a ticket in etcd).
+    gone      The record of the group's exit has been written to etcd, or is being written.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class Member:
         self.record: Record | None = None
         self.running: Quorum | None = None
         self.inside = False
-        """Whether the ranks are in the running quorum.
+        """Whether the ranks have entered the quorum `running`.
 
-        If not, they wait for its other members to enter it.
+        If false, the ranks are joining, and are waiting for the other members to switch to that quorum.
         """
         self.first_version: Version | None = None
         """The version after the first step that the running quorum committed; None before that step."""
@@ -64,9 +64,12 @@ class Member:
         self.gone = self.frozen = self.silent = False
         self._frozen_how = ""
         self._waited_in = 0
-        """The newest quorum in which a rank of this group has waited long for its peers."""
+        """The id of the newest quorum in which a rank of this group waited a long time for its peers."""
         self._yields = 0.0
-        """The time until which this member, after a suspension, lets other members lead (I9); otherwise 0."""
+        """The time until which this member, having been suspended, must not restart the job alone; or 0.
+
+        Other members may have trained on during the suspension (I9).
+        """
         self._is_past = False
         """Whether other members have restarted the job, so that this member's quorums are obsolete."""
         self._heard = 0
@@ -75,7 +78,7 @@ class Member:
         self._abort: Abort | None = None
         self._proposing = Proposing(replica_id, policy)
         self._over: dict[int, bool] = {}
-        """For the running and the following quorum, once ended: whether this member was excluded."""
+        """Maps the id of each recently ended quorum to whether the others continued without this member."""
         self._failed: ev.Failed | None = None
         """The last failure of a quorum that a rank has reported."""
         self._run_of = Run()
@@ -89,10 +92,10 @@ class Member:
     # -- events ------------------------------------------------------------------------------------
 
     def handle(self, *events: ev.Event, now: float) -> list[ev.Effect]:
-        """Handle events that arrived together, and return the effects that should now be carried out.
+        """Handle a batch of events, and return the actions (effects) that the caller must now perform.
 
-        Recording a change touches one member, whereas reacting examines all members. Handling many changes at
-        once is therefore cheap in a large job.
+        Each event updates the data of one member, whereas choosing the actions examines all members. That
+        choice is made once per call, so batching events saves time in a large job.
         """
         for event in events:
             self._absorb(event, now)
@@ -148,9 +151,10 @@ class Member:
         return self._wake
 
     def complaint(self) -> int:
-        """Return the id of the newest quorum that shows that peers have waited for this group in vain, or 0.
+        """Return the id of the newest quorum that shows that this group kept its peers waiting, or 0.
 
-        That quorum has either failed after a long wait of another member, or has formed without this group.
+        Such a quorum either failed after another member had waited a long time, or was formed without this
+        group.
         """
         last, abort = self.last_quorum, self.seen.abort
         if last is None or (self.leaving and not self.was_asked):
@@ -162,7 +166,7 @@ class Member:
         return abort.epoch if abort.epoch > self._waited_in else 0
 
     def _notice_own_keys(self, event: ev.Listed | ev.Changed) -> None:
-        """Rewrite the member key and the ticket if the key has vanished (expired lease or wiped etcd)."""
+        """Rewrite this member's etcd keys if they have vanished, due to an expired lease or data loss."""
         if event.section != "members" or not self._held[0]:
             return
         own = self.seen.members.get(self.replica_id)
@@ -203,7 +207,10 @@ class Member:
             self.ticket = msgspec.structs.replace(self.ticket, epoch=quorum.id)
 
     def _renew_ticket(self) -> None:
-        """Request a quorum above all that this member knows, which also tells the others about them."""
+        """Create a request (ticket) for a quorum with a higher id than any that this member has seen.
+
+        The requested id also tells the other members which ids are already taken.
+        """
         want = self.want or ev.Want(version=self.first_version or FRESH)
         self._heard = max(self._heard, quorum_id(self.seen), want.version.epoch)
         self.ticket = Ticket(
@@ -288,9 +295,9 @@ class Member:
         self._wake = when if self._wake is None else min(self._wake, when)
 
     def _emit(self, slot: str, effect: ev.Effect, *, once: bool = False) -> None:
-        """Emit an effect if it is due, and schedule its repetition.
+        """Queue an action (effect) for the caller if it is new or due for a retry, and schedule the retry.
 
-        `once` is for messages to the ranks, which cannot be lost and are not repeated.
+        `once` disables retries. It is used for messages to the ranks, which cannot get lost.
         """
         if self._repeat.due(slot, effect, self._now, once=once):
             self._out.append(effect)
@@ -366,7 +373,7 @@ class Member:
         self._offer(quorum)
 
     def _knows_all(self, quorum: Quorum) -> bool:
-        """Return whether the records of all members are known. Decline the quorum if they do not arrive."""
+        """Return whether the etcd records of all members have arrived; decline the quorum after a timeout."""
         unknown = [s.replica_id for s in self.seen.in_doubt(quorum) if not is_live(self.seen, s)]
         if not unknown:
             return True
@@ -379,9 +386,9 @@ class Member:
         return False
 
     def _hold_anew(self, *, lost: bool = False) -> None:
-        """Invalidate all past and pending writes of the keys.
+        """Mark this member's etcd keys as outdated, so that they are written again.
 
-        `lost` means that the member key is gone, too.
+        `lost` means that the member key no longer exists in etcd.
         """
         if lost:
             self._held = (False, None)
@@ -421,7 +428,7 @@ class Member:
         return True
 
     def _watch_over(self, running: Quorum) -> None:
-        """Check whether the running or the following quorum has ended, or lacks a member's key."""
+        """Notify the ranks if their current or next quorum has ended, or a member's etcd key is missing."""
         for quorum in (running, self.following):
             if quorum is None:
                 continue
@@ -441,7 +448,7 @@ class Member:
                 self._doubt(quorum)
 
     def _doubt(self, quorum: Quorum) -> None:
-        """Report to the ranks which member keys have vanished without proof of death."""
+        """Tell the ranks which members have lost their etcd key but are not known to be dead."""
         missing = suspects(self.seen, self.replica_id, quorum)
         if missing != self._suspects.get(quorum.id, ()):
             self._suspects[quorum.id] = missing
@@ -485,10 +492,10 @@ class Member:
             self._emit("waiting", ev.Waiting(reason), once=True)
 
     def _missing_abort(self) -> Abort | None:
-        """Return the abort that must still be written for a quorum that this member has left, or None.
+        """Return the abort record that must still be written to etcd for a quorum that this member left.
 
-        With a stale view the result is None, because the quorum id may now belong to members that have
-        restarted the job (I9).
+        The result is None if there is no such record. It is also None while the cached etcd keys may be
+        stale, because members that restarted the job may have reused the quorum id (I9).
         """
         if self._abort is None or self.silent or self._is_past or is_over(self.seen, self._abort):
             return None

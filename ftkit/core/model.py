@@ -26,9 +26,9 @@ ANY_SHAPE = "[?]"
 
 
 class Version(NamedTuple):
-    """The name of one state: the quorum that committed its last step, and the number of committed steps.
+    """The identifier of a training state: the quorum that committed its last step, and the step count.
 
-    Versions are compared as pairs, with the quorum first (I4).
+    Versions are compared as tuples, with the quorum id (`epoch`) first (I4).
     """
 
     epoch: int
@@ -42,11 +42,11 @@ FRESH = Version(0, 0)
 """The version of a member that has just built its model."""
 
 BROKEN = Version(-1, 0)
-"""The version of a partly written state. It is lower than all others, and is never a source (I5)."""
+"""The version of a partly updated state. It is lower than all others, so no peer heals from it (I5)."""
 
 
 class Seat(NamedTuple):
-    """A member's entry in a quorum: its identity, and a version it had reached when the quorum formed."""
+    """One member's entry in a quorum: its identity, and its state version when the quorum was formed."""
 
     replica_id: str
     incarnation: str
@@ -62,12 +62,12 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     reason: str = ""
     restored: bool = False
-    """Whether it was written back to a wiped etcd, over an unrelated quorum with the same id (I8)."""
+    """Whether this quorum was restored after etcd lost its data and another quorum took its id (I8)."""
     after: int = 0
-    """For a planned change, the id of the quorum whose members keep training while this quorum forms.
+    """The id of the quorum that this one was planned to succeed while its members kept training, or 0.
 
-    They enter this quorum at one of their votes. The value is 0 if all members had left their previous quorum
-    and were waiting.
+    Those members switch to this quorum at one of their commit votes. The value is 0 if all members had
+    already left their previous quorum and were waiting for a new one.
     """
     finished_at: int | None = None
     """The job's final step, if the job had finished before this quorum formed.
@@ -84,7 +84,7 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return next((s for s in self.seats if s.replica_id == replica_id), None)
 
     def names(self, replica_id: str, incarnation: str) -> bool:
-        """Return whether this exact incarnation is a member."""
+        """Return whether the quorum includes this replica id with this incarnation (start of the replica)."""
         seat = self.seat(replica_id)
         return seat is not None and seat.incarnation == incarnation
 
@@ -94,10 +94,10 @@ _TIME_ZERO = 1_735_689_600
 
 
 def number_by_time(unix_s: float) -> int:
-    """Return a quorum id that is higher than all earlier ids of the job, without knowing them.
+    """Derive a quorum id from the clock, so that it exceeds all earlier ids of the job, even unknown ones.
 
     A job that resumes from a checkpoint with an empty etcd would otherwise reuse ids (I9). The id counts
-    tenths of a second, and no job forms quorums that fast for long.
+    tenths of a second, and no job sustains a rate of ten new quorums per second.
     """
     return int(10 * (unix_s - _TIME_ZERO))
 
@@ -124,14 +124,15 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A hash of the group's sharding layout; empty if all groups must use the same layout."""
     user_data: dict[str, str] = {}
     training: int = 0
-    """The index, from 0, of this training among those that the script runs one after another."""
+    """The zero-based index of the current training, for a script that runs several trainings in sequence."""
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of `tickets/<replica_id>`: a request to enter a quorum whose id is at least `epoch`.
+    """A member's request to enter a quorum whose id is at least `epoch`, stored at `tickets/<replica_id>`.
 
-    The holder also promises that it has left all lower quorums and will never vote in them again. A holder
-    that is `leaving` is the exception: it keeps training until a quorum without it has formed.
+    With this request, the member promises that it has left all quorums with lower ids and will never vote in
+    them again. A member that is `leaving` is the exception: it keeps training until a quorum without it has
+    formed.
     """
 
     replica_id: str
@@ -141,41 +142,45 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     leaving: bool = False
     shrink_only: bool = False
     salvages: bool = False
-    """Whether the member asks in the background of a step, so that its script may not be waiting at all."""
-    few_will_do: bool = False
-    """Whether the holder has not yet reached the point in its loop at which replicas may join.
+    """Whether a background thread sent this request in order to finish a step after a peer failed.
 
-    Until then a quorum may have fewer members than `min_replicas`, and commits nothing.
+    The training script may then still be computing, and not be waiting for the quorum yet.
+    """
+    few_will_do: bool = False
+    """Whether the member accepts a quorum with fewer than `min_replicas` members.
+
+    That is the case until the member reaches the point in its training loop at which new replicas may join.
+    Such a quorum commits no steps.
     """
     unreached: tuple[str, ...] = ()
     """The live members whose hosts this member could not reach when the last quorum failed to connect."""
     stood_still: bool = False
-    """Whether the holder was suspended for so long that other members may have trained past its state."""
+    """Whether the member was suspended for so long that the other members may have trained ahead."""
     trains_since: int | None = None
-    """The step since which the holder has made every step itself; None if it has not trained yet."""
+    """The step since which the member has trained without skipping steps; None if it has not trained."""
 
 
 class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of `abort`: this quorum and all earlier ones have ended, who reported that, and why."""
+    """The record in etcd that all quorums up to id `epoch` have ended, with the reporter and the reason."""
 
     epoch: int
     by: str = ""
     why: str = ""
     waited: bool = False
-    """Whether the reporting member had waited long for its peers, so that one of them may hang."""
+    """Whether the reporting member had waited a long time for its peers, which suggests that one hangs."""
 
 
 class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of `departed/<replica_id>`: the proof that an incarnation has died or left."""
+    """The record in etcd (`departed/<replica_id>`) that one start (incarnation) of a replica has ended."""
 
     replica_id: str
     incarnation: str
     how: str = ""
-    """For example `exit 1`, `SIGKILL`, `left` or `evicted`."""
+    """How the replica ended, for example `exit 1`, `SIGKILL`, `left` or `evicted`."""
     host: str = ""
     version: Version = FRESH
     earlier: str = ""
-    """An earlier incarnation in the current quorum, which was dead when this one took its name."""
+    """An earlier start (incarnation) of the same replica that is dead but still in the current quorum."""
 
     def proves(self, incarnation: str) -> bool:
         """Return whether this value proves that `incarnation` has ended."""
@@ -183,9 +188,9 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of `finished`: training has reached its end.
+    """The record in etcd (the key `finished`) that training has reached its end.
 
-    The key has no lease. It exists until a quorum trains again.
+    The key has no lease, so it outlives the replicas. It is deleted when a new quorum resumes training.
     """
 
     version: Version
@@ -194,7 +199,7 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     training: int = 0
     trains_since: int = 0
-    """The step since which the member that finished had made every step itself."""
+    """The step since which the member that reported the end had trained without skipping steps."""
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -203,9 +208,12 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     id: str = ""
     """An id that is the same for all members of a run, also after a restart; empty if none is known."""
     launched: float = 0.0
-    """If there is no id: the start time of the process's `ftkit launch`, in seconds since 1970, or 0."""
+    """The Unix time at which the process's `ftkit launch` started, or 0; used only if `id` is empty."""
     training: int = 0
-    """See `Record.training`. A process in a later training was present when the earlier one finished."""
+    """The zero-based index of the current training, for a script that runs several trainings in sequence.
+
+    A process with a higher index was present when the earlier trainings finished.
+    """
 
     @property
     def is_told(self) -> bool:
@@ -213,9 +221,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return bool(self.id or self.launched)
 
     def has_ended(self, finished: Finished) -> bool:
-        """Return whether `finished` belongs to this run.
+        """Return whether the end-of-training record `finished` was written by this run.
 
-        An unidentified run counts as the most recent run.
+        A run without an id or a launch time is assumed to be the run that wrote the record.
         """
         if self.training > finished.training:
             return False
@@ -236,17 +244,23 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of `config`: the settings that all members of a job must share."""
 
     schema: int = 1
-    """The `SCHEMA` of the first member. The releases with version 1 did not store it."""
+    """The protocol version (`SCHEMA`) of the first member. Releases with version 1 did not store it."""
     min_replicas: int = 1
     max_replicas: int = 0
     expected_replicas: int = 0
     start_timeout: float = 60.0
-    """The first member's values, for `ftkit status`. The members do not have to agree on these two."""
+    """The first member's `start_timeout`, stored only for display in `ftkit status`.
+
+    The same holds for `expected_replicas`. Members may have different values for these two settings.
+    """
     group_world_size: int = 1
     """The number of ranks of each group; 0 if the groups may have different numbers."""
     outage_grace: float = 60.0
     takeover_after: float = 90.0
-    """Each member relies on the others to wait this long (I3)."""
+    """The seconds to wait before replacing members that vanished but are not known to be dead.
+
+    Each member relies on all other members to wait this long (I3).
+    """
     digest_every: int = 0
     token: str = ""
     """The secret with which the members authenticate each other. The first member generates it."""
@@ -255,15 +269,15 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     fingerprint: str = ""
     """The fingerprint of the first member's model."""
     layout: tuple[str, ...] = ()
-    """The input of the fingerprint (`name shape dtype` per parameter), so that a difference can be named."""
+    """One `name shape dtype` line per model parameter, used to explain a mismatch of `fingerprint`."""
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """The limits under which `decide` and the state machine work. All times are in seconds."""
+    """The size limits and timeouts for forming quorums. All times are in seconds."""
 
     min_replicas: int = 1
     max_replicas: int = 0
-    """0 means no limit. Members above the limit wait as spares."""
+    """The maximum size of a quorum, or 0 for no limit. Replicas above the limit wait as spares."""
     expected_replicas: int = 0
     start_timeout: float = 60.0
     """The first quorum of a run waits this long for `expected_replicas` members (I12)."""

@@ -1,4 +1,4 @@
-"""Determine which ranks across the replica groups all-reduce together. Such a set of ranks is called a plane.
+"""Determine which ranks all-reduce together across replica groups. Such a set of ranks is called a plane.
 
 A plane usually consists of one rank from each group, all with the same group rank. If the groups shard the
 model differently, a rank has no counterpart in the other groups, so all ranks of all groups form a single

@@ -1,7 +1,8 @@
-"""Decide whether the members that hold a ticket may form the next quorum.
+"""Decide whether the members that have requested a new quorum (with a ticket in etcd) may form it now.
 
-The module is pure, with no clock, I/O or threads. The caller passes what it has seen, since when, and the
-current time. A refusal carries its reason, and the time at which waiting alone may change the answer.
+The module has no clock, I/O or threads. The caller passes in the cached etcd keys, the times at which it
+first saw them, and the current time. A negative answer includes the reason, and the time at which a timeout
+may change the answer.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, 
 NUM_PROPOSERS = 3
 
 MAX_ABSENT = 100
-"""The most absent members that one transaction checks. By default etcd allows 128 comparisons."""
+"""The maximum number of absent members that one etcd transaction checks; etcd allows 128 conditions."""
 
 
 class View(msgspec.Struct, kw_only=True):
@@ -33,13 +34,13 @@ class View(msgspec.Struct, kw_only=True):
     gone_since: dict[str, float] = {}
     """The time since which each missing member of `quorum` has been missing, by the caller's clock."""
     behind: set[str] = set()
-    """The members for which `members` may show an older incarnation than `quorum` does."""
+    """The members whose cached etcd record may be from an earlier start than the one listed in `quorum`."""
     emptied: bool = False
     """Whether etcd has lost the newest quorum that was seen, and perhaps later quorums (I9)."""
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
-    """The decision that the next quorum may form, with these seats."""
+    """The decision that the next quorum may form, with the members listed in `seats`."""
 
     id: int
     seats: tuple[Seat, ...]
@@ -63,13 +64,13 @@ def quorum_id(view: View) -> int:
 
 
 def is_live(view: View, seat: Seat) -> bool:
-    """Return whether this exact incarnation holds its member key."""
+    """Return whether this quorum member still has its key in etcd and has not been restarted."""
     record = view.members.get(seat.replica_id)
     return record is not None and record.incarnation == seat.incarnation
 
 
 def standing_ticket(view: View, replica_id: str) -> Ticket | None:
-    """Return a live member's ticket for a quorum after the current one, if it holds one."""
+    """Return a live member's pending request (ticket) for a new quorum, or None if it has none."""
     ticket, record = view.tickets.get(replica_id), view.members.get(replica_id)
     if ticket is None or record is None or ticket.incarnation != record.incarnation:
         return None
@@ -77,7 +78,7 @@ def standing_ticket(view: View, replica_id: str) -> Ticket | None:
 
 
 def obituary(view: View, seat: Seat) -> str | None:
-    """Return how a member of the current quorum has ended, or None if there is no proof that it has."""
+    """Return how a member of the current quorum exited, or None if it is not known to have exited."""
     departed = view.departed.get(seat.replica_id)
     if departed is not None and departed.proves(seat.incarnation):
         return departed.how or "ended"
@@ -88,10 +89,10 @@ def obituary(view: View, seat: Seat) -> str | None:
 
 
 def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
-    """Return the members that may propose the next quorum, in the order in which they try.
+    """Return the members that may propose the next quorum, in order of priority.
 
-    `at_work` is the quorum whose members are training. A replica that waits to join them does not propose for
-    them.
+    `at_work` is the quorum whose members are currently training, if any. Only those members propose its
+    successor, and replicas that are waiting to join do not.
     """
     quorum = at_work or view.quorum
     seats = () if quorum is None else quorum.seats
@@ -232,12 +233,12 @@ def _within_reach(
 def _wait_to_replace(
     view: View, unproven: list[Seat], policy: Policy, now: float, begun: float | None
 ) -> Wait | None:
-    """Apply rule 4: decide whether members of the current quorum may be replaced without proof of death.
+    """Decide whether to wait before replacing quorum members that are not known to be dead (rule 4).
 
-    They may still be training in that quorum (I3). They may also be the only holders of its newest state
-    (I1). That is the case when other members of the quorum have been candidates since `begun`, but none of
-    them has a state as new as the quorum's initial state. A joining replica may have that initial state, but
-    not the steps that were committed since.
+    Such members may still be training in the current quorum (I3). They may also be the only members with the
+    newest state (I1). That is the case when other members of the quorum have been requesting a new quorum
+    since the time `begun`, but none of those has a state as new as the quorum's initial state. A joining
+    replica may have that initial state, but lacks the steps that were committed since.
     """
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
@@ -264,10 +265,11 @@ def _missing_since(view: View, seat: Seat, begun: float | None, now: float) -> f
 def _wait_to_lead(
     view: View, candidates: Mapping[str, Ticket], chosen: list[str], policy: Policy, now: float
 ) -> Wait | None:
-    """Wait for the members that continued without these candidates to return and lead (I9).
+    """Delay a quorum of only recently suspended replicas, because others may have a newer state (I9).
 
-    They may return from a checkpoint. They do not return after training has finished, so a replica that
-    missed the end continues alone to the end of its script.
+    The other members may have trained on during the suspension, and may return from a checkpoint. They do not
+    return once training has finished, so a replica that missed the end continues alone to the end of its
+    script.
     """
     until = max(view.tickets_seen.get(r, now) for r in chosen) + policy.takeover_after
     if now >= until or view.finished is not None or not all(candidates[r].stood_still for r in chosen):
@@ -302,7 +304,7 @@ def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -
 
 
 def next_id(view: View, tickets: Iterable[Ticket]) -> int:
-    """Return the id of the next quorum (rule 6). A ticket also shows the newest quorum its holder knows."""
+    """Return an id for the next quorum that exceeds every id known to the requesting members (rule 6)."""
     return max(quorum_id(view), *(max(t.version.epoch, t.epoch - 1) for t in tickets), 0) + 1
 
 

@@ -1,11 +1,11 @@
-"""Decide what one rank of a replica group does next, from quorum to quorum and from step to step.
+"""Decide what one rank of a replica group does next, such as joining a quorum, healing or voting.
 
-The module is pure, with no clock, I/O or threads. A `Rank` is in one `Phase`, which names the next action.
-Its driver performs that action and reports the result. The driver is the training thread between steps, a
-background thread while a step is salvaged after a peer has died, or the simulation.
+The module has no clock, I/O or threads. A `Rank` is in one `Phase`, which names the next action. The caller
+performs that action and reports the result. The caller is the training thread, the simulation, or a
+background thread that finishes the current step in a new quorum after a peer has died.
 
 All ranks of a group move through the phases together. They exchange their status before each phase
-(`group_status`, `apply_group_status`) and after each vote (`count`, `conclude`).
+(`group_status`, `apply_group_status`) and after each commit vote (`count`, `conclude`).
 """
 
 from __future__ import annotations
@@ -22,25 +22,32 @@ from ftkit.core.model import BROKEN, FRESH, Quorum, Version, newest_quorums
 from ftkit.core.vote import ballot, tally
 
 LEAVE_S = 1.0
-"""How long a leaving member waits for a quorum without it, so that the other members lose no step."""
+"""The seconds for which a leaving member keeps training while a quorum without it is prepared.
+
+This lets the other members continue without losing a step.
+"""
 
 ALL_LEAVE = 1 << 60
-"""A leaving member's vote for the next quorum. If all members vote for it, all can leave at once."""
+"""The placeholder that a leaving member sends as the next quorum id in the commit vote.
+
+If all members send this value, they can all leave at once.
+"""
 
 SERVES_AGAIN = 100
-"""The number of steps after a failure to send the state before a member admits joiners again."""
+"""The number of steps for which a member refuses joining replicas after it failed to send its state."""
 
 OTHERS = 3
-"""A rank gives up after `max_retries` own failures, or after this many times as many failures in total.
+"""A rank gives up after this multiple of `max_retries` consecutive failures, including those of others.
 
-Failures that a particular peer has caused do not count (I13).
+For failures that the rank itself caused, the limit is `max_retries`. Failures that can be attributed to one
+particular peer do not count (I13).
 """
 
 FINISHED = "finished"
 """The reason to leave when the job has finished."""
 
 _NEW = -1
-"""Stands for a `trains_since` of None in the numbers that ranks exchange."""
+"""The integer that encodes `trains_since=None` (has not trained yet) in all-reduces between ranks."""
 
 
 class Phase(Enum):
@@ -84,7 +91,7 @@ class Rank:
         self.phase = Phase.OUT
         self.version = FRESH
         self.trains_since: int | None = None
-        """The step since which this rank has made every step itself; None until it has joined a quorum."""
+        """The step since which this rank has trained without skipping steps; None before its first quorum."""
         self._last_step = 0
         """The last step that this rank reached; unlike `version`, it survives a failed update or heal."""
         self.outlasts_writer = False
@@ -93,29 +100,29 @@ class Rank:
         """Whether the job has finished, and this rank was present at its last step."""
         self.quorum: Quorum | None = None
         self.following: Quorum | None = None
-        """The planned successor of this quorum. It is entered at the first vote in which all are ready."""
+        """The planned next quorum. The members enter it at the first commit vote where all are ready."""
         self.plan: Plan | None = None
         """This member's role in the quorum of the last rendezvous."""
         self.error = ""
-        """The reason why the quorum has ended; empty while it works."""
+        """The reason why the current quorum has ended; empty while the quorum is healthy."""
         self.error_is_own = False
         self.has_waited = False
         """Whether this rank had waited long for its peers when the last quorum failed."""
         self.left_out = False
         """Whether the other members have continued without this group."""
         self.resumes = False
-        """Whether this rank changes quorums during a step, whose gradients it then reduces again."""
+        """Whether this rank is changing quorums in mid-step, and will all-reduce its gradients again."""
         self.leaving = ""
         """The reason why this group is leaving; empty if it is not."""
         self.loop = Loop()
         self.joins = False
-        """Whether this rank waits in its quorum for members that are still in the previous quorum."""
+        """Whether this rank is joining, and waits for the other members to leave their previous quorum."""
         self.planned = False
         """Whether the other members have entered a planned quorum without this group."""
         self.rests = False
-        """Whether no step is running or about to start. The end of the quorum is then not a failure."""
+        """Whether no step is in progress or about to start, so that losing the quorum is not a failure."""
         self.question = 0
-        """The number of the collective between steps that must be repeated after a member was lost; or 0."""
+        """The sequence number of a collective between steps that must be retried after a peer died, or 0."""
         self.all_ask = False
         """Whether all members of the last rendezvous must repeat the same collective."""
         self._serves_from = 0
@@ -128,15 +135,15 @@ class Rank:
         """Why each of the newest quorums has ended. A rank may learn that before it enters the quorum."""
         self.failed = ""
         self._left = 0
-        """The newest quorum that this rank was in. It enters no planned successor of an older quorum."""
+        """The id of the newest quorum that this rank was in. Successors planned up to then are refused."""
         self._void = 0
-        """Offers up to this quorum id are ignored, because another rank of the group has left that quorum."""
+        """Offered quorums up to this id are ignored, because another rank of the group has left them."""
         self._next: Quorum | None = None
         """The quorum that this rank has voted to enter."""
         self._all_leave = False
         self._own_failures = self._failures = 0
         self._failed_with: list[tuple[str, str]] = []
-        """The members, with their incarnations, of the quorums whose failures are counted."""
+        """The (replica id, incarnation) pairs of the last failed quorum, to detect membership changes."""
 
     # -- calls from any thread, at any time ------------------------------------------------------------
 
@@ -161,12 +168,12 @@ class Rank:
         return True
 
     def leave(self, why: str, now: float) -> None:
-        """Record that this group is leaving the job, at the next vote if possible."""
+        """Record that this group is leaving the job, at the next commit vote if possible."""
         if not self.leaving:
             self.leaving, self._leaving_since = why, now
 
     def offer(self, quorum: Quorum) -> bool:
-        """Accept an offered quorum if it is usable, and return whether it is."""
+        """Accept a quorum that the keeper offers unless it is outdated, and return True if accepted."""
         if self.quorum is None:
             if 0 < quorum.after <= self._left and not self._must_begin_anew(quorum):
                 return False  # it was planned to follow a quorum that has since failed
@@ -181,9 +188,10 @@ class Rank:
         return True
 
     def must_meet(self, following: Quorum) -> bool:
-        """Return whether the running quorum also ends if the members of its successor cannot connect.
+        """Return whether a failure to connect the planned quorum `following` also ends the current quorum.
 
-        It does not end if the successor has joining replicas, because they will ask again.
+        The result is false if `following` includes joining replicas, because those replicas will request a
+        quorum again.
         """
         inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
         return all(seat[:2] in inside for seat in following.seats)
@@ -196,17 +204,17 @@ class Rank:
         self.left_out = self.joins = self.has_waited = False
 
     def _must_begin_anew(self, quorum: Quorum) -> bool:
-        """Return whether the keeper has discarded this member's state, as others restarted the job (I9)."""
+        """Return whether this member must discard its state because other replicas restarted the job (I9)."""
         seat = quorum.seat(self.replica_id)
         return seat is not None and seat.version == BROKEN < self.version
 
     # -- between two steps ---------------------------------------------------------------------------
 
     def group_status(self, now: float, *, can_salvage: bool = False) -> list[int]:
-        """Return this rank's status as numbers.
+        """Encode this rank's status as integers for a MAX all-reduce within the replica group.
 
-        The element-wise maximum over the ranks of the group goes to `apply_group_status`. `can_salvage` says
-        whether the gradients of the running step can be reduced again in another quorum.
+        Pass the reduced values to `apply_group_status`. `can_salvage` says whether the gradients of the
+        current step can be all-reduced again in another quorum.
         """
         number = 0 if self.quorum is None else self.quorum.id
         in_step = self.phase is Phase.COMPUTING and not self.resumes
@@ -259,7 +267,7 @@ class Rank:
             self.phase = Phase.LEAVING
 
     def leaves_now(self, now: float) -> bool:
-        """Return whether this group leaves without waiting for a quorum that excludes it."""
+        """Return whether this group should leave now, instead of waiting for a quorum to form without it."""
         if not self.leaving or self.quorum is None:
             return False
         return len(self.quorum.seats) == 1 or now >= self._leaving_since + LEAVE_S
@@ -280,7 +288,10 @@ class Rank:
         self.error, self.phase = "", Phase.OUT
 
     def _count_discarded_step(self) -> None:
-        """Let a script finish an inner loop after the end of the job, but do not let it loop forever."""
+        """Count a step that was attempted after the job finished, and leave after too many such steps.
+
+        This lets a script complete an inner loop, but keeps the script from looping forever.
+        """
         self._failures += 1
         if self._failures > OTHERS * self._max_retries:
             self.leaving = self.leaving or FINISHED
@@ -294,10 +305,10 @@ class Rank:
             self.gave_up = f"a step failed {self._failures} times in a row: {self.failed}"
 
     def _is_fault_of_peer(self) -> bool:
-        """Return whether this member holds the state, and a particular peer explains the failure (I13).
+        """Return whether this member is up to date and one particular peer caused the failure (I13).
 
-        That peer is slow or hangs, has died or was restarted, or has not been able to heal. What remains are
-        failures that repeat among the same healthy members, such as an error in the script that they share.
+        Such a peer is slow or hangs, has died or was restarted, or could not heal. The result is false for
+        failures that repeat among the same healthy members, such as an error in the script that they all run.
         """
         assert self.quorum is not None, "a quorum has failed"
         seats, newest = self.quorum.seats, self.quorum.newest()
@@ -308,7 +319,7 @@ class Rank:
         return self.has_waited or has_changed or any(seat.version < newest for seat in seats)
 
     def want(self, *, offered: int, unreached: tuple[str, ...] = ()) -> Want:
-        """Return the request for the keeper. `offered` is the newest quorum that the keeper has offered."""
+        """Build the request for a new quorum. `offered` is the id of the keeper's last offered quorum."""
         return Want(
             version=self.version,
             failed=self.failed,
@@ -323,9 +334,9 @@ class Rank:
         )
 
     def greeting(self) -> list[int]:
-        """Return the numbers for the rendezvous.
+        """Encode this rank's version and loop position for the MAX all-reduce that starts a new quorum.
 
-        Their element-wise maximum over all members goes to `met`.
+        Pass the reduced values to `met`.
         """
         assert self.quorum is not None, "the rank is in a quorum"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
@@ -336,7 +347,7 @@ class Rank:
         return numbers
 
     def met(self, greetings: Sequence[int]) -> Plan:
-        """Finish the rendezvous, and decide whether to continue the running step, heal, or begin a step."""
+        """Finish the rendezvous, and decide whether to continue the current step, heal, or begin a step."""
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = False
         lost, differ, last, first, *numbers = greetings
@@ -362,13 +373,20 @@ class Rank:
         return made
 
     def _reach(self, step: int) -> None:
-        """Record that this rank holds the state of `step`. A rank that missed one vote has made that step."""
+        """Record that this rank now holds the state of `step`.
+
+        If the rank was only one step behind, it missed just the commit vote, and counts as having trained
+        that step.
+        """
         if self.trains_since is None or step > self._last_step + 1:
             self.trains_since = step
         self._last_step = step
 
     def _compare_with_writer(self, made: Plan, writer_since: int) -> None:
-        """Decide whether this member must report the end of the job, too: the writer may overshoot it."""
+        """Decide whether this member has trained longer than the checkpoint writer.
+
+        If so, this member must also report the end of the job, because the writer may train past the end.
+        """
         assert self.quorum is not None, "the rendezvous has succeeded"
         if self.quorum.seats[0].replica_id in made.healing:
             writer_since = made.version.step
@@ -376,7 +394,10 @@ class Rank:
         self.outlasts_writer = made.replica_rank > 0 and since is not None and since < writer_since
 
     def _check_finished(self, made: Plan) -> None:
-        """Leave a finished job at once if no member has its result: the script might save an old state."""
+        """Leave at once if the job has finished and no member of the quorum has the final state.
+
+        The script might otherwise save an outdated state as its result.
+        """
         assert self.quorum is not None, "the rendezvous has succeeded"
         final = self.quorum.finished_at
         self.holds_result = final is not None and made.version.step >= final - 1
@@ -385,7 +406,7 @@ class Rank:
             self.fail(f"the job has finished at step {final}")
 
     def _settle(self) -> None:
-        """Choose the phase that gives all members the same state, when no step is running."""
+        """Choose the next phase after a rendezvous: compare state hashes, heal, or begin a step."""
         assert self.plan is not None, "the rendezvous has succeeded"
         if self.drift.must_compare(self.plan):
             self.phase = Phase.COMPARING
@@ -394,11 +415,14 @@ class Rank:
 
     @property
     def _is_in_the_middle(self) -> bool:
-        """Whether this member is not at the top of its loop, where a joining replica would start."""
+        """Whether this member is in the middle of a loop iteration, where no replica can join."""
         return self.loop.place > 0 or self.question > 0
 
     def could_not_serve(self) -> None:
-        """Refuse joiners for a while after the state could not be sent, instead of failing with each."""
+        """Refuse joining replicas for `SERVES_AGAIN` steps, because sending the state to one has failed.
+
+        Otherwise each new attempt to join would interrupt training again.
+        """
         self._serves_from = self.version.step + SERVES_AGAIN
 
     @property
@@ -419,9 +443,9 @@ class Rank:
         return self.trains_since is not None or not self.plan.heals  # a checkpoint is not the live state
 
     def holding(self, digest: int) -> list[int]:
-        """Return the numbers that describe this member's state. Their maximum goes to `compared`.
+        """Encode this member's state hash for a MAX all-reduce over the members; see `compared`.
 
-        `digest` is the hash of the whole group's state. It is used only if that state is up to date.
+        `digest` is the hash of the whole group's state. It is sent only if that state is up to date.
         """
         assert self.quorum is not None, "there are members"
         own = self.drift.held(digest) if self.is_up_to_date else NOTHING
@@ -455,10 +479,10 @@ class Rank:
     # -- a step --------------------------------------------------------------------------------------
 
     def rest(self) -> None:
-        """Record that all members hold the same state, and now train locally until the next step.
+        """Record that the members are synchronized, and now train locally (LocalSGD or DiLoCo).
 
-        That state needs its own version, because a member that has trained must not be reinitialized from
-        another member.
+        A state that still has the initial version gets a new one, so that a member that has trained locally
+        is not later reinitialized from another member.
         """
         assert self.quorum is not None, "the rank has joined a quorum"
         self.rests = True
@@ -467,25 +491,25 @@ class Rank:
             self.version = Version(self.quorum.id, 0)
 
     def begin(self) -> None:
-        """Begin a step. A step that will not count leaves the phase unchanged."""
+        """Begin a step. If the peers are at another step of the loop, stay in the phase `READY`."""
         assert self.phase is Phase.READY, self.phase
         self.rests = False
         self.loop.begin()
         self.phase = Phase.READY if self.loop.astray else Phase.COMPUTING
 
     def give_step_up(self) -> None:
-        """Record that the running step is lost."""
+        """Record that the current step is discarded, and will not be finished in a new quorum."""
         self.resumes = False
 
     def compares(self, *, finite: bool = True) -> bool:
-        """Return whether this step's vote compares states. `finite` says whether its gradients are finite."""
+        """Return whether this step's commit vote compares state hashes; see `Drift.votes`."""
         return self.plan is not None and self.drift.votes(self.version.step, self.plan, finite=finite)
 
     def ballot(self, *, ok: bool, ready: Quorum | None, digest: int = 0, taken: int = 0) -> list[int]:
-        """Return this rank's ballot. `ready` is the quorum that the rank could enter now, if any.
+        """Encode this rank's commit vote as integers for a MAX all-reduce over the members.
 
-        `digest` is the hash of its state, for a vote that compares states. `taken` identifies the step's
-        samples.
+        `ready` is the next quorum, if this rank is ready to enter it. `digest` is the hash of the rank's
+        state, if this vote compares states. `taken` identifies the samples of the step.
         """
         assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
@@ -499,9 +523,10 @@ class Rank:
         )
 
     def count(self, reduced: Sequence[int] | None) -> list[int]:
-        """Evaluate the vote. None means that it failed here, and that other members may have committed.
+        """Evaluate the all-reduced commit vote, and encode the result for an all-reduce within the group.
 
-        The element-wise maximum of the result over the ranks of the group goes to `conclude`.
+        `reduced` is None if the vote's all-reduce failed on this rank, in which case other members may still
+        have committed. Pass the element-wise maximum of the group's results to `conclude`.
         """
         assert self.quorum is not None, "there was a vote"
         if reduced is None:
@@ -514,7 +539,7 @@ class Rank:
         return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ)]
 
     def conclude(self, outcome: Sequence[int]) -> bool:
-        """End the vote, and return whether all ranks commit the step. The update must then be applied."""
+        """End the commit vote and return whether all ranks commit; if so, the caller applies the update."""
         no, newest, oldest, differ = outcome
         if no:
             self.drift.found = self.drift.found or bool(differ)

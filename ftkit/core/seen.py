@@ -186,7 +186,7 @@ class Seen(View):
         return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
 
     def earlier(self, name: str, incarnation: str) -> str:
-        """Return the incarnation that the current quorum lists for `name`, if `incarnation` has replaced it.
+        """Return the older incarnation of `name` in the current quorum, if `incarnation` has replaced it.
 
         An incarnation identifies one start of a replica. If no such replacement happened, the result is "".
         """

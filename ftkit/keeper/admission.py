@@ -141,13 +141,13 @@ class Admission:
         self._training = training
         self._takeover = takeover
         self.is_member = False
-        """Whether the member key has been written. After that, a mismatch never gets the group refused."""
+        """Whether this group's member key is in etcd. From then on, a config mismatch is not an error."""
 
     def admit(self) -> Admitted | str:
-        """Agree on the job's config and write it if necessary, or return why the group must wait.
+        """Check this group against the job's config in etcd, and write that config if it is missing.
 
-        If etcd has lost its data, a member restores the config, or adopts the secret of a group that wrote
-        the config first (I8).
+        Return `Admitted`, or a string with the reason why the group must wait. If etcd has lost its data, a
+        member restores the config, or adopts the secret of a group that wrote the config first (I8).
 
         Raises:
             JobMismatch: live members have agreed on a different config.
@@ -185,7 +185,7 @@ class Admission:
                 return Admitted(written.revision, self._token or self._config.token)
 
     def _check_alive(self) -> None:
-        """Raise KeeperError if this incarnation was declared dead, because its peers have acted on that."""
+        """Raise KeeperError if this group was declared dead while it had no keeper process."""
         kv = self._etcd.get(self._keys.departed_of(self._replica_id))
         departed = None if kv is None else decode("departed", kv.key, kv.value)
         if departed is not None and departed.incarnation == self._takeover:

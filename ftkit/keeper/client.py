@@ -92,12 +92,12 @@ class KeeperClient:
         self._sent: dict[type, msg.ToKeeper] = {}
         """The latest message of each type that still applies. These are resent to a replacement keeper."""
         self._running: Quorum | None = None
-        """The quorum that this rank is in, or that it was offered in response to a request."""
+        """The quorum that this rank is in, or the quorum that the keeper offered at this rank's request."""
         self._following: Quorum | None = None
-        """The next quorum, if it was offered while this rank was still in the running quorum."""
+        """The next quorum, if the keeper offered it while this rank was still in the current quorum."""
         self._closed = threading.Event()
         self._is_over = False
-        """Whether the keeper has reported that the group has ended. It will exit and must not be replaced."""
+        """Whether the replica group has ended, so that its keeper will exit and must not be replaced."""
         self._reader: threading.Thread | None = None
 
     # -- used by the trainer -----------------------------------------------------------------------
@@ -132,7 +132,7 @@ class KeeperClient:
         self._reader.start()
 
     def ask_size(self, address: KeeperAddress) -> int:
-        """Return the number of replicas by which all members of the job size epochs and schedules.
+        """Ask the keeper for the replica count that the job assumes for epoch lengths and schedules.
 
         Raises:
             EtcdUnavailable: the keeper could not ask etcd within `timeout`.
@@ -360,7 +360,7 @@ def _tell(connection: Connection, message: msg.ToKeeper) -> None:
 
 
 _outliving: list[subprocess.Popen[bytes]] = []
-"""The keepers that outlive their client. The reference avoids Python's warning about a running process."""
+"""References to keeper processes that outlive their client, kept to avoid Python's ResourceWarning."""
 
 
 def _absolute(settings: Settings) -> Settings:

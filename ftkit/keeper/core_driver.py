@@ -1,4 +1,6 @@
-"""Feed events to the protocol state machine (the core, `ftkit.core.machine.Member`) and apply its effects.
+"""Feed events to the protocol state machine, and perform the actions (effects) that it returns.
+
+The state machine is `ftkit.core.machine.Member`, called the core here.
 
     etcd  ->  etcd_watcher.py  ->  CoreDriver  ->  core  ->  CoreDriver  ->  etcd_writer.py  ->  etcd
                      the ranks  ->  keeper.py  ->  core  ->  keeper.py  ->  the ranks
@@ -145,11 +147,11 @@ class CoreDriver:
         return self._core.was_asked
 
     def complaint(self) -> int:
-        """Return the evidence that peers have waited for this group in vain (`Member.complaint`)."""
+        """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
         return self._core.complaint()
 
     def feed_now(self, *events: ev.Event) -> None:
-        """Pass events to the core immediately, and apply its effects."""
+        """Pass events to the state machine immediately, and perform the actions that it returns."""
         self._check_staleness()
         self._work(*events)
 
@@ -189,7 +191,7 @@ class CoreDriver:
         return None if self._known_at is None else time.monotonic() - self._known_at
 
     def _check_staleness(self) -> None:
-        """Notify the core if its view of etcd may be stale (I3), before it handles any other event."""
+        """Notify the state machine, ahead of other events, if the cached etcd keys may be stale (I3)."""
         heard, broken, now = self.lease.heard, self._watcher.broken_since, time.monotonic()
         if self._core.record is None or heard == 0.0:
             return

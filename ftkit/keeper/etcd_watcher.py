@@ -17,7 +17,7 @@ from ftkit.etcd.watch import Watch, WatchEvent
 
 
 class ConfigSeen(NamedTuple):
-    """The notice that the job's config changed, or that keys were relisted and etcd may have lost data."""
+    """A notice that the job's config in etcd must be checked again, because it changed or may be lost."""
 
 
 class EtcdWatcher:
@@ -120,7 +120,7 @@ class StalenessDetector:
         self._ttl_s = lease_ttl_s
         self.stale = False
         self._checked = math.inf
-        """The time of the last `check`. It reveals a suspension even if the lease was renewed since."""
+        """The time of the last `check`. A long gap between checks shows that this process was suspended."""
         self._refreshing = False
 
     def check(

@@ -1,8 +1,9 @@
-"""Apply the protocol state machine's effects to etcd: member keys, quorums, aborts and proofs of death.
+"""Perform the state machine's writes to etcd: member keys, quorums, aborts and records of exits.
 
-A dedicated thread writes, so that a slow etcd blocks neither the event loop nor lease renewal. Only the
-newest effect of each kind is queued, because the state machine (the core) repeats any effect that has not
-been applied. Every write is a transaction that compares revisions first, so a delayed write changes nothing.
+The writes run on a dedicated thread, so that a slow etcd blocks neither the event loop nor lease renewal.
+Only the newest write of each kind is queued, because the state machine (the core) repeats any write that has
+not been confirmed. Every write is a transaction that compares revisions first, so a delayed write changes
+nothing.
 """
 
 from __future__ import annotations
@@ -29,10 +30,13 @@ logger = logging.getLogger(__name__)
 PROOF_TTL_S = 3600
 _RETRIES = 10
 _TWICE_BYTES = 100_000
-"""The size above which a quorum's history copy is written separately. A request is limited to 1.5 MB."""
+"""The size in bytes above which a quorum and its copy for the timeline are written in two requests.
+
+An etcd request is limited to 1.5 MB.
+"""
 
 Write = ev.Hold | ev.Depart | ev.PutAbort | ev.PutQuorum | ev.AckControl | Admission | Stats
-"""A task for the writer thread: an effect of the core, the group's admission, or metrics to publish."""
+"""A task for the writer thread: a write for the state machine, an admission, or metrics to publish."""
 
 
 class _MemberKey(NamedTuple):
@@ -158,10 +162,10 @@ class EtcdWriter:
         self._post(answer)
 
     def _hold(self, effect: ev.Hold) -> bool:
-        """Write or delete the member key and the ticket, if neither has changed since our last write.
+        """Write or delete the member key and the quorum request (ticket), unless either changed in etcd.
 
-        The condition ensures that a delayed copy of an older request, which a suspended server may still
-        execute, cannot undo a newer write.
+        The write is conditional on the revisions from this keeper's last write. A delayed copy of an older
+        request, which a suspended etcd server may still execute, therefore cannot undo a newer write.
         """
         ticket, record, lease = effect.ticket, effect.record, self._lease.id
         if not lease and record is not None:
@@ -255,7 +259,7 @@ class EtcdWriter:
     # -- the end -----------------------------------------------------------------------------------
 
     def _depart(self, effect: ev.Depart) -> bool:
-        """Atomically delete the member key and the ticket, and write the proof of death and the abort."""
+        """Delete this member's keys and record its exit and its quorum's abort, in one etcd transaction."""
         try:
             self._proof_lease = self._proof_lease or self._etcd.grant(PROOF_TTL_S)
             if not self._prove(effect):
@@ -289,7 +293,10 @@ class EtcdWriter:
         return answer.succeeded or not self._learn(answer.found.get(self._member))
 
     def _before(self, abort: Abort) -> Unchanged | None:
-        """Return a condition that `abort` is unchanged, or None if it covers this or a later quorum."""
+        """Return the transaction condition for writing `abort`: that the etcd key is still unchanged.
+
+        Return None if etcd already holds an abort for this quorum or a later one.
+        """
         # Use the cached value only once. If it is stale, the retry reads the key.
         seen, self._abort_seen = self._abort_seen, None
         if seen is not None and not (isinstance(seen.value, Abort) and seen.value.epoch >= abort.epoch):
@@ -315,7 +322,7 @@ class EtcdWriter:
         return as_it_is is None or self._etcd.txn([as_it_is], [put]).succeeded
 
     def _put_quorum(self, effect: ev.PutQuorum) -> None:
-        """Write the quorum and its history copy, unless another quorum was written since it was decided."""
+        """Write the quorum and its copy for the timeline, unless another quorum was written first."""
         quorum, now = effect.quorum, time.time()
         number = max(quorum.id, number_by_time(now)) if effect.by_time else quorum.id
         quorum = msgspec.structs.replace(quorum, id=number, time=quorum.time or now)

@@ -15,10 +15,10 @@ from ftkit.keeper.linux import signal_thread
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 SECTION_TIMEOUTS = 10
-"""How many times `timeout` a section without its own limit may keep the peers waiting."""
+"""The time limit of a `Manager.section` that has no limit of its own, as a multiple of `timeout`."""
 
 SILENT_S = 0.5
-"""A watchdog thread that has not written for this long cannot get the GIL, so its last report is stale."""
+"""The seconds without a report after which a rank's watchdog thread is assumed to be blocked on the GIL."""
 
 
 def stack_signal() -> int:
@@ -27,15 +27,16 @@ def stack_signal() -> int:
 
 
 def patience_s(settings: Settings) -> float:
-    """Return the seconds from which a wait for peers counts as long."""
+    """Return the number of seconds after which a wait for peers suggests that one of them hangs."""
     return PATIENCE * min(settings.timeout, settings.collective_timeout)
 
 
 def print_stacks(pid: int, progress: RankProgress | None) -> None:
-    """Make a rank whose GIL is held print the stacks of all its threads to its standard error.
+    """Send a signal that makes a rank print all its thread stacks to stderr, even while the GIL is held.
 
-    The signal goes to the watchdog thread, so that it interrupts no system call of the script. The handler
-    may crash the process if other threads run Python code meanwhile, so other ranks get `PrintStacks`.
+    The signal goes to the rank's watchdog thread, so that no system call of the script is interrupted. The
+    signal handler may crash the process if other threads are running Python code, so ranks that are not stuck
+    on the GIL get the message `PrintStacks` instead.
     """
     if progress is not None and progress.watchdog:
         with contextlib.suppress(OSError):
@@ -43,7 +44,7 @@ def print_stacks(pid: int, progress: RankProgress | None) -> None:
 
 
 class HangMonitor:
-    """The translation of the ranks' progress records for a `HangDetector`."""
+    """An adapter that feeds the progress records of a group's ranks to a `HangDetector`."""
 
     def __init__(self, settings: Settings) -> None:
         self._detector = HangDetector(patience_s(settings), settings.hang_grace)

@@ -1,8 +1,8 @@
-"""Agree with the other replica groups on the number of replicas by which epochs and schedules are sized.
+"""Agree with the other replica groups on the replica count to assume for epoch lengths and schedules.
 
 Groups may be configured differently: `ftkit launch` knows only the groups of its own host, and a group that
-is added by hand may have no value at all. A framework needs the number before its replica can join the job,
-so the agreement cannot be part of the admission. Each group that uses the number stores it under
+is added by hand may have no value at all. A framework needs the count before its replica can join the job, so
+the agreement cannot be part of joining. Each group that uses the count stores it in etcd under
 `sizes/<replica_id>` with its lease, and a group that asks later adopts the oldest stored value.
 """
 
@@ -24,7 +24,7 @@ _RETRY_S = 0.2
 
 
 class JobSize:
-    """The planned size of the job, as one keeper knows it. All requests to etcd run in the background."""
+    """The job's planned number of replicas, as one keeper knows it. etcd is accessed in the background."""
 
     def __init__(self, etcd: Etcd, keys: JobKeys, replica_id: str, lease: LeaseKeeper) -> None:
         self._etcd, self._lease = etcd, lease
@@ -43,7 +43,7 @@ class JobSize:
         self._agreed = self._agreed or size
 
     def refresh(self) -> None:
-        """Write the key again if its lease was lost."""
+        """Write the planned number of replicas to etcd again if the key expired with its lease."""
         if self._agreed and self._stored_with != self._lease.id and not self._lock.locked():
             self.agree(self._agreed, lambda size: None)
 

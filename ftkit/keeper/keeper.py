@@ -46,9 +46,15 @@ _EXIT_STATUS_S = 0.15
 _DRAIN_S = 2.0
 """The seconds allowed for sending the final messages to the ranks."""
 _FOLLOW_S = 0.05
-"""The seconds to wait for the other ranks after one leaves unplanned. They usually leave at the same step."""
+"""The seconds to wait for the other ranks after one rank leaves unexpectedly.
+
+The ranks of a group usually all leave at the same step.
+"""
 _RECOVERY_S = 0.1
-"""The seconds by which a dead group's keeper delays its cleanup, to leave etcd and the CPUs to survivors."""
+"""The seconds by which a dead group's keeper delays its cleanup.
+
+The delay keeps etcd and the CPUs free while the surviving replicas recover.
+"""
 
 
 class Keeper:
@@ -75,7 +81,7 @@ class Keeper:
         self._is_ending = False
         """Whether the group has died, left or been refused. The keeper may keep running to update etcd."""
         self._waiting = ""
-        """The core's latest reason why there is no quorum yet."""
+        """The latest reason that the state machine gave for why no quorum has formed yet."""
         self._last_error = ("", 0.0)
         """The last etcd error and its time. The text is cleared when etcd answers again."""
         self._herald = Herald(*request.launch)
@@ -83,7 +89,7 @@ class Keeper:
         self._stall = StallClock(settings.timeout)
         self._hangs = HangMonitor(settings)
         self._speaks = False
-        """Whether this member immediately publishes a quorum's first step on behalf of all members."""
+        """Whether this member is first in its quorum, and so publishes metrics right after the first step."""
         self._progress: ProgressReader | None = None
         self._progress_file = request.progress_file
         try:
@@ -131,7 +137,7 @@ class Keeper:
         self._liveness.add(0, self._parent)  # Rank 0 may exit before it connects.
 
     def run(self) -> None:
-        """Run until the group has ended. If this method raises, the process exits and rank 0 replaces it."""
+        """Run until the group has ended. On an exception the keeper exits, and rank 0 starts a new one."""
         self._core.start()
         self._heartbeat()
         if self._takeover:  # A rank that died together with the previous keeper never reconnects.
@@ -151,7 +157,7 @@ class Keeper:
         loop.stop()
 
     def _close(self) -> None:
-        """Send the final messages to the ranks, and remove the group's keys except for its proof of death."""
+        """Send the final messages to the ranks, and delete the group's etcd keys except its exit record."""
         if self._group.goodbye() is not None:
             self._tell_all(msg.Gone())
         for peer in self._ranks.values():
@@ -274,7 +280,7 @@ class Keeper:
         return next((rank for rank, its in self._ranks.items() if its is peer), None)
 
     def _feed_group(self) -> None:
-        """Pass the core the events on which all ranks of the group now agree."""
+        """Merge the ranks' messages into events for the whole group, and pass those to the state machine."""
         for event in self._group.news() if self._admitted is not None else ():
             self._core.feed_now(event)
 
@@ -363,7 +369,7 @@ class Keeper:
                 self._core.feed_now(ev.Frozen(is_stopped))
 
     def _on_progress(self, ranks: dict[int, RankProgress], passed_s: float) -> None:
-        """Exclude the group if it hangs while its peers wait, and kill it if it stays hung."""
+        """Exclude the group from the quorum if it hangs while peers wait, and kill it if it stays hung."""
         # In local training no step waits for a peer, and the round thread leaves a late member behind.
         if self._is_ending or not self._is_member or self._group.hellos[0].trains_locally:
             return
@@ -394,7 +400,7 @@ class Keeper:
             self._die(how, rank)
 
     def _evict(self) -> None:
-        """Kill the group if it has not left by itself after an operator evicted it."""
+        """Kill the ranks of an evicted group if they have not exited on their own."""
         if not self._is_ending:
             self._die("evicted")
             self._liveness.kill()
@@ -417,7 +423,7 @@ class Keeper:
         self._end(ev.Died(how=how, version=FRESH if progress is None else progress.version))
 
     def _end(self, event: ev.Died | ev.Goodbye) -> None:
-        """Make the core record the group's exit in etcd, or just stop if the group was never admitted."""
+        """Record the group's exit in etcd, or just stop the keeper if the group never joined the job."""
         self._is_ending = True
         if self._admitted is None and not self._takeover:
             self._loop.stop()
@@ -452,7 +458,7 @@ class Keeper:
             return None
 
     def _on_error(self, error: Exception) -> None:
-        """Handle an error from a background thread. Most etcd errors are temporary, and others are fatal."""
+        """Handle an error from a background thread: report a temporary etcd error, or else stop the group."""
         # Only an operator can fix a full etcd or denied access. A joining group therefore fails immediately,
         # whereas an existing member keeps running until the problem is fixed.
         is_new = self._group.complete and not (self._is_member or self._takeover)

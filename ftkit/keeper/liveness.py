@@ -32,7 +32,7 @@ CHECK_S = 0.1
 _PRINT_S = 0.3
 """The seconds that hung ranks get to print their stacks before they are killed."""
 _MOST_S = 0.3
-"""The maximum seconds counted between two checks, because the keeper itself may have been suspended."""
+"""The most seconds that one interval between checks counts for, in case the keeper itself was suspended."""
 
 
 @dataclasses.dataclass
@@ -44,11 +44,11 @@ class _Process:
     stopped_s: float = 0.0
     is_stopped: bool = False
     since: float = 0.0
-    """The start of the rank's phase at the last check. The rank has been busy in it for `busy_s`."""
+    """The start time of the phase that the rank was in at the last check."""
     busy_s: float = 0.0
     mark: int = 0
     silent_s: float = 0.0
-    """The seconds for which `mark` has not changed."""
+    """The seconds since the rank last wrote to its progress record."""
     has_ended: bool = False
 
 
@@ -82,7 +82,7 @@ class LivenessMonitor:
         self._mutex = mutex
         self._ask_for_stacks = ask_for_stacks
         self._on_progress = on_progress
-        """The callback for the progress of the running ranks, and the seconds since the last check."""
+        """A callback that receives each running rank's progress and the seconds since the last check."""
         self._processes: dict[int, _Process] = {}
         self._checked_at = 0.0
 
@@ -161,7 +161,11 @@ class LivenessMonitor:
         return progress
 
     def _current(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
-        """Return a rank's progress, without the waits that it cannot update because the GIL is held."""
+        """Return a rank's progress record, corrected for a watchdog thread that is blocked on the GIL.
+
+        A blocked watchdog cannot update the record, so the rank is then reported as computing instead of
+        waiting.
+        """
         progress = self._read(rank)
         if progress is None or not progress.watchdog or progress.phase is StepPhase.LEAVING:
             return progress
@@ -197,7 +201,7 @@ class LivenessMonitor:
 
 
 def _ends(pid: int) -> bool:
-    """Return True if the whole process, not just the mutex's thread, starts exiting within 0.2 s."""
+    """Return True if all threads of the process are exiting, after waiting up to 0.2 s for that."""
     until, pause = time.monotonic() + 0.2, 0.0005
     while not (ends := is_ending(pid)) and time.monotonic() < until:
         time.sleep(pause)

@@ -77,9 +77,10 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
 
 class Size(msgspec.Struct, frozen=True, tag="size"):
-    """The planned size of the job. A rank sends its own value, and the keeper answers with the job's value.
+    """A message with the planned replica count. A rank sends its own, and the keeper returns the job's.
 
-    The rank uses a separate connection for this, because it may ask before it can say `Hello`.
+    The rank uses a separate connection for this exchange, because it may need the count before it is ready to
+    send `Hello`.
     """
 
     replicas: int
@@ -105,7 +106,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag="heartbeat"):
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True, tag="refused"):
-    """The keeper's notice that the group cannot take part. `error` names a class in `ftkit.errors`."""
+    """The keeper's notice that the group cannot take part in the job; `error` names the exception class."""
 
     error: str
     message: str

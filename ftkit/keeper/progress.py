@@ -25,7 +25,10 @@ logger = logging.getLogger(__name__)
 
 _SLOT = 256
 _RECORD = struct.Struct("<Qqqiidqddqqqq?id48sQ")
-"""The fields of `RankProgress`, followed by a copy of `mark`. The two marks differ during a write."""
+"""The binary layout of `RankProgress`, followed by a copy of its write counter `mark`.
+
+A reader detects a write in progress because the two counters then differ.
+"""
 _MUTEX_AT = _SLOT - SIZE
 
 
@@ -54,7 +57,7 @@ class RankProgress(msgspec.Struct):
     since: float = 0.0
     """The time at which the phase began, or of the latest other sign of progress."""
     inner_steps: int = 0
-    """The steps of the script's own optimizer in local training, where the manager's steps are rounds."""
+    """The number of local optimizer steps with LocalSGD or DiLoCo, where the manager counts only rounds."""
     compute_s: float = 0.0
     """The total compute time of all committed steps. `wait_s` is their total waiting time."""
     wait_s: float = 0.0
@@ -65,7 +68,7 @@ class RankProgress(msgspec.Struct):
     drifted_at: int = 0
     """The step at which the state last diverged."""
     blocked: bool = False
-    """Whether a collective has waited for peers for more than a moment."""
+    """Whether a collective has been waiting for peers for longer than a short threshold."""
     watchdog: int = 0
     """The kernel's id of the thread that reports `pending` and `blocked`, or 0."""
     section_s: float = 0.0
@@ -109,7 +112,7 @@ class _Slots:
         self.memory = mmap.mmap(self._descriptor, 0)
 
     def mutex(self, rank: int) -> RobustMutex:
-        """Return the mutex that a rank holds while it is alive, in a mapping that `close` leaves open."""
+        """Return the mutex that a rank holds while it is alive. The mutex stays usable after `close`."""
         return RobustMutex(mmap.mmap(self._descriptor, 0), rank * _SLOT + _MUTEX_AT)
 
     def close(self) -> None:

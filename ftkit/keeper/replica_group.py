@@ -23,7 +23,7 @@ class ReplicaGroup:
         self.hellos: dict[int, msg.Hello] = {}
         self.goodbyes: dict[int, ev.Goodbye] = {}
         self.deserted = False
-        """Whether one rank left unplanned while others remain. They cannot commit a step without it."""
+        """Whether one rank has left unexpectedly, so that the remaining ranks can no longer commit a step."""
         self._wants: dict[int, ev.Want] = {}
         self._entered: dict[int, ev.Entered] = {}
         self._urgent: list[ev.Event] = []
@@ -124,12 +124,12 @@ class ReplicaGroup:
         return bool(self._wants)
 
     def offered(self) -> None:
-        """Record that a quorum was offered. It satisfies the request only if all ranks have requested one."""
+        """Record that a quorum was offered, and clear the ranks' requests if every rank has sent one."""
         if len(self._wants) == self.size:
             self._wants.clear()
 
     def goodbye(self) -> ev.Goodbye | None:
-        """Return the group's `Goodbye` once all ranks have sent theirs or the group is `deserted`."""
+        """Return the group's `Goodbye` once all ranks have left or one left unexpectedly, else None."""
         if not self.goodbyes or (len(self.goodbyes) < self.size and not self.deserted):
             return None
         said = [self.goodbyes[r] for r in sorted(self.goodbyes)]

@@ -70,7 +70,7 @@ def describe_behind(ranks: Sequence[RankProgress | None], stopped: Set[int], now
 
 
 def _place(progress: RankProgress) -> tuple[int, bool]:
-    """Return a rank's position: its step, and whether it is waiting for the other ranks to finish it."""
+    """Return a sort key for a rank's progress: its step, and whether it has reached the commit vote."""
     return progress.version.step, progress.phase is StepPhase.VOTING
 
 
