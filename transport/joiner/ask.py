@@ -69,7 +69,7 @@ def checked_body(link: Link, reply: Reply, limit: int) -> bytes:
 
 
 def ask_checksums(link: Link, version: str, what: str, count: int) -> list[bytes]:
-    """Request the checksums of `count` chunks from a source and return them."""
+    """Request `count` chunk checksums from a source, and return them as a list."""
     raw = checked_body(link, ask(link, version, what), SMALL_BODY)
     if len(raw) != HASH_BYTES * count:
         raise Garbled("the source sent a different number of checksums than requested")

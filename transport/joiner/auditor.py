@@ -1,7 +1,7 @@
-"""Download the checksums of all chunks while the workers download the data.
+"""Download the expected checksums of all chunks while the worker threads download the data.
 
-The checksums come from the reference (the source that sent the manifest) for as long as it responds, and
-otherwise from any other live source.
+The checksums are requested from the source that sent the manifest, which is called the reference. If that
+source stops responding, they are requested from any other live source.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PAUSE_S: Final = 0.05
 
 
 class Auditor:
-    """The thread that requests checksums, over a connection of its own."""
+    """The thread that downloads the expected chunk checksums, using a separate connection."""
 
     def __init__(self, context: FetchContext) -> None:
         self.context = context
@@ -55,7 +55,7 @@ class Auditor:
                 self.context.drop_link(link)
 
     def _choose(self) -> Source:
-        """Wait for a live source and return it, preferring the reference."""
+        """Wait for a live source and return it, preferring the source that sent the manifest."""
         context = self.context
         while True:
             self.context.check()

@@ -1,7 +1,8 @@
-"""Check that the sources of a download serve the same content.
+"""Check, before a download starts, that all sources offer the same content.
 
-A fetch takes its checksums from one source and drops any source that disagrees. That is right for a heal, but
-a user who lists the URLs of two different files would get one of them and a report of success.
+A fetch takes its checksums from one source and drops every source whose data does not match them. That
+behavior is right for a heal. In a download, however, a user who lists the URLs of two different files by
+mistake would receive one of the files and see no error.
 """
 
 from __future__ import annotations
@@ -19,12 +20,16 @@ from transport.joiner.link import Link
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
 
 BATCH: Final = 4
-"""The number of checksums per request. A slow disk must read that many chunks within the stall time."""
+"""The number of chunk checksums to ask for in one request.
+
+The number is small because a source with a slow disk must read and hash that many chunks before the request
+times out.
+"""
 
 
 @dataclass(slots=True)
 class _Offer:
-    """What a source has said about its content before it finished or failed."""
+    """The manifest and the chunk checksums that have been received from one source so far."""
 
     address: str
     manifest: Manifest | None = None
@@ -75,7 +80,7 @@ def compare_sources(
 
 
 def _manifest(link: Link, version: str) -> Manifest:
-    """Return the manifest of a version, or of the served version if none is requested."""
+    """Return the manifest of `version`, or of the source's current version if `version` is empty."""
     try:
         reply = ask(link, version, "manifest?hashes=0")
     except VersionMismatch as error:

@@ -1,7 +1,7 @@
-"""Hold the state that the threads of one fetch share: the sources, the ledger and the outcome.
+"""Hold the data that the threads of one fetch share: the sources, the chunk ledger and the outcome.
 
-This module decides when a source is dropped, and what happens to a chunk once its checksum is known. It opens
-no connections itself. `FetchContext.changed` guards all fields.
+This module decides when to stop using a source, and whether a received chunk is accepted or fetched again. It
+opens no connections itself. The condition variable `FetchContext.changed` guards all fields.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ END_WAIT_S: Final = 5.0
 
 
 class Cuttable(Protocol):
-    """Something that a thread may be blocked on, such as a connection."""
+    """An object, such as a connection, whose blocking calls another thread can interrupt with `cut`."""
 
     def cut(self) -> None:
         """Interrupt the blocked thread immediately. Any thread may call this method."""
@@ -48,7 +48,7 @@ class Source:
     address: str
     turn: int
     ready: bool = False
-    """True once the source has confirmed that it has the version, in the same layout as the reference."""
+    """True once the source has confirmed that it has the version, in the layout of the manifest."""
     dead: SourceError | None = None
     last: str = "not asked yet"
     num_lost: int = 0
@@ -73,7 +73,7 @@ class Source:
 
     @property
     def report(self) -> str:
-        """Return a description of the source's last activity, to follow its address in an error message."""
+        """Describe the source's last activity and its failure counts, for use in an error message."""
         counts = {"times silent": self.total_stalls, "connections lost": self.total_lost}
         details = [f"{self.bytes_received} bytes received"] if self.bytes_received else []
         details += [f"{count} {what}" for what, count in counts.items() if count > 1 or (count and details)]
@@ -97,11 +97,14 @@ class Settings:
     min_rate: float = 0.0
     """The rate in bytes per second below which a warning about a source is logged."""
     stream: Callable[[FetchContext], Generator[int, None, None]] | None = None
-    """A function that receives a whole state without verification and yields the size of each piece."""
+    """An optional function that receives the whole state in one transfer, without verifying checksums.
+
+    The function is a generator that yields the size in bytes of each piece that it has received.
+    """
     report_chunks: bool = False
     """Whether to wake the calling thread after each chunk, so that it can report progress."""
     slow_s: float = 0.5
-    """The minimum number of seconds before an idle stream may take over the rest of a slow extent."""
+    """The minimum number of seconds before an idle connection may take over a slow range of chunks."""
 
 
 class FetchContext:
@@ -112,7 +115,7 @@ class FetchContext:
         self.started = time.monotonic()
         self.deadline = self.started + deadline_s
         self.found = self.started
-        """The time at which a source first offered the state; the time before it was spent waiting."""
+        """The time at which a source first offered the state, which ends the initial wait for a source."""
         self.changed = threading.Condition()
         self.sources = [Source(address, turn) for turn, address in enumerate(dict.fromkeys(sources))]
         self.peers: list[Source] = []
@@ -128,7 +131,11 @@ class FetchContext:
         """The part of the sources' state to fetch, or None to fetch the whole state."""
         self.ledger: Ledger | None = None
         self.hurry = False
-        """True after a problem with a source; the remaining sources are then contacted without delay."""
+        """True once any source has had a problem.
+
+        Sources are normally contacted one after another with a short delay. When this flag is set, the
+        remaining sources are contacted immediately.
+        """
         self.begun = False
         """True once the workers may request data."""
         self.num_workers = 0
@@ -152,14 +159,17 @@ class FetchContext:
         return self.manifest, self.ledger, self.destination
 
     def adopt(self, version: str) -> bool:
-        """Use a source's version if the caller requested no version; return True if it was adopted."""
+        """Set the version to fetch to `version` if none is set yet; return True if this call set it."""
         with self.changed:
             open_to_all = not self.version
             self.version = self.version or version
         return open_to_all and bool(version)
 
     def allowed(self, source: Source, now: float) -> Mask | None:
-        """Return the chunks that a source may be asked for, or None for all. Hold `changed` to call this."""
+        """Return a mask of the chunks that may be requested from `source`, or None if all chunks may be.
+
+        The caller must hold the lock `changed`.
+        """
         if self.swarm is None:
             return None
         if source.peer is not None:
@@ -179,7 +189,7 @@ class FetchContext:
         return wanted | ledger.avoided
 
     def start_thread(self, target: Callable[[], None]) -> None:
-        """Start a thread that exits with this fetch, unless the fetch has already ended."""
+        """Run `target` on a thread that belongs to this fetch. Do nothing if the fetch has already ended."""
         with self.changed:
             if not self.over:
                 self._tasks.append(self.settings.pool.start(target, "transport-fetch"))
@@ -190,7 +200,10 @@ class FetchContext:
             raise Over
 
     def wait(self, limit_s: float = float("inf")) -> None:
-        """Wait for a change, the deadline or `limit_s` seconds, then call `check`. Hold `changed` first."""
+        """Wait for a notification, for the deadline or for `limit_s` seconds, whichever comes first.
+
+        Raise `Over` if the fetch has ended. The caller must hold the lock `changed`.
+        """
         self.check()
         left = min(limit_s, self.deadline - time.monotonic())
         if left > 0:
@@ -239,13 +252,13 @@ class FetchContext:
             self._held.discard(each)
 
     def new_link(self, source: Source, check: Callable[[], None] | None = None) -> Link:
-        """Return a new link to a source, which is interrupted when the fetch ends."""
+        """Return a new connection to a source. The connection is interrupted when the fetch ends."""
         link = self.settings.make_link(source.address, check=check or self.check)
         self.hold(link)
         return link
 
     def drop_link(self, link: Link) -> None:
-        """Close a link permanently."""
+        """Close a connection that `new_link` returned, and stop tracking it."""
         self.let_go(link)
         link.close()
 
@@ -290,7 +303,7 @@ class FetchContext:
             self.share.add(chunk)
 
     def settle(self, chunk: int, right: bool) -> None:
-        """Store a chunk whose checksum matches, or schedule a mismatching chunk to be fetched again."""
+        """Store a chunk if its checksum matched (`right` is true); otherwise schedule it to be refetched."""
         _, ledger, _ = self.work
         start, end = ledger.bounds(chunk)
         if right:

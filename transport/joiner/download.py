@@ -61,7 +61,9 @@ def split_url(url: str) -> tuple[str, str | None]:
         return address, None
     if len(path) in (3, 4) and path[:2] == ["", "v1"] and path[2]:
         return address, unquote(path[2])
-    raise ValueError(f"{url!r}: a source does not serve the path {parts.path!r}; try {address}")
+    raise ValueError(
+        f"the source URL {url!r} has the unknown path {parts.path!r}; try {address} without a path"
+    )
 
 
 def download(

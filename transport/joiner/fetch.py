@@ -1,11 +1,14 @@
 """Fetch one state from several sources in parallel.
 
-The first source that responds becomes the reference: it supplies the manifest and the checksums, so the
-result equals its state bit for bit. All sources, including the reference, then send data. Each connection has
-a worker thread that takes extents (runs of chunks) from the ledger. If a worker fails, the rest of its extent
-returns to the ledger. The calling thread runs this module: it chooses the destination, reports progress,
-enforces the deadline and ends the fetch. No thread touches the destination's memory after `run` returns or
-raises.
+The first source that responds is called the reference. It supplies the manifest and the checksums, so the
+fetched state equals the reference's state bit for bit. All sources, including the reference, then send data.
+
+Each connection has a worker thread. A worker takes ranges of consecutive chunks (extents) from the ledger,
+which records the chunks that are still missing. If a worker fails, the chunks that it did not receive become
+available to the other workers.
+
+The code in this module runs on the calling thread: it chooses the destination, reports progress, enforces the
+deadline and ends the fetch. No thread touches the destination's memory after `run` returns or raises.
 """
 
 from __future__ import annotations
@@ -46,7 +49,10 @@ logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 0.1
 MIN_SHARE: Final = 2
-"""The minimum number of chunks per joiner at which it pays for joiners to serve each other."""
+"""The minimum number of chunks per joiner for joiners to exchange chunks with each other.
+
+For a smaller state the exchange is not worth its overhead, so every joiner fetches from the sources only.
+"""
 
 
 class Fetch:
@@ -131,7 +137,10 @@ class Fetch:
         self._report(whole=True)
 
     def _receive_whole(self) -> bool:
-        """Stream the whole state from the reference if that is possible; return True if all of it arrived."""
+        """Try to receive the whole state in one transfer from the source that sent the manifest.
+
+        Return True if the whole state arrived, and False if such a transfer is impossible or was incomplete.
+        """
         context, stream = self._context, self._context.settings.stream
         manifest, _, destination = context.work
         whole = context.selection is None and destination.in_place(0, manifest.size)
@@ -297,7 +306,10 @@ def _describe(sources: Sequence[Source]) -> str:
 
 
 def _no_source_left(version: str, sources: Sequence[Source], peers: Sequence[Source]) -> TransportError:
-    """Return an error of the most specific common type that describes how each source failed."""
+    """Build the error to raise when all sources have failed, with each source's failure in its message.
+
+    If all sources failed with the same subclass of `SourceError`, the returned error has that class.
+    """
     kind: type[SourceError] = SourceError
     for special in (VersionMismatch, TokenRefused, ChecksumError, ProtocolError):
         if all(isinstance(source.dead, special) for source in sources):

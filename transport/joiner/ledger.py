@@ -24,7 +24,11 @@ Mask = npt.NDArray[np.bool_]
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """A byte range of consecutive chunks to fetch; the sources in `avoid` are used only as a last resort."""
+    """A byte range of consecutive chunks that is fetched with one request.
+
+    `avoid` lists the sources that were too slow or sent bad data for these chunks. Those sources are asked
+    again only if no other source is usable.
+    """
 
     start: int
     end: int
@@ -45,7 +49,7 @@ class Ledger:
         """The chunks that have not arrived and that no worker is fetching."""
         self.verified: Mask = np.zeros(self.num_chunks, np.bool_)
         self.avoided: Mask = np.zeros(self.num_chunks, np.bool_)
-        """The chunks that should not be requested again from some source."""
+        """A mask of the chunks for which at least one source should be avoided after a failed attempt."""
         self._avoid = [NOBODY] * self.num_chunks
         self._expected: list[bytes | None] = [None] * self.num_chunks
         self._digests: list[bytes | None] = [None] * self.num_chunks
@@ -64,7 +68,10 @@ class Ledger:
     def take(
         self, source: str, usable: Collection[str], num_workers: int, allowed: Mask | None = None
     ) -> Extent | None:
-        """Assign the next extent of `allowed` chunks to a source; return None if no chunk is available."""
+        """Reserve the next range of consecutive chunks for `source` to send, and return the range.
+
+        If the mask `allowed` is given, only its chunks are considered. Return None if no chunk is available.
+        """
         wanted = self.open if allowed is None else self.open & allowed
         for number in self._in_order(wanted):
             avoid = self._avoid[number]
@@ -96,7 +103,10 @@ class Ledger:
         self.open[number] = True
 
     def hashed(self, number: int, source: str, digest: bytes) -> bool | None:
-        """Record a received chunk's digest; return whether it matches, or None if that is not known yet."""
+        """Record the checksum of a received chunk, and return whether it equals the expected checksum.
+
+        Return None if the expected checksum is not known yet.
+        """
         self._suppliers[number], self._digests[number] = source, digest
         return self._compare(number)
 
@@ -105,7 +115,10 @@ class Ledger:
         return self._expected[number]
 
     def expect(self, number: int, digest: bytes) -> bool | None:
-        """Record a chunk's expected digest; return whether the data matches, or None if none has arrived."""
+        """Record the expected checksum of a chunk, and return whether the received chunk matches it.
+
+        Return None if the chunk has not arrived yet or is already verified.
+        """
         self._expected[number] = digest
         return self._compare(number)
 

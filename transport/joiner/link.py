@@ -1,8 +1,8 @@
-"""Manage the joiner's side of one HTTP connection to a source.
+"""Manage one HTTP connection from a fetching process (a joiner) to a source.
 
-This module handles HTTP headers and timeouts, and does not know what is being fetched. Every wait ends when
-the source is silent for `stall_s` seconds, when `check` (called several times per second) raises, or when
-another thread calls `cut`.
+This module handles HTTP headers and timeouts, and does not know what is being fetched. A blocking call ends
+early in three cases: the source sends nothing for `stall_s` seconds, the `check` callback raises, or another
+thread calls `cut`. The `check` callback is called several times per second.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Reply:
 
 
 class Link:
-    """A connection that is opened on first use. Only `cut` may be called from another thread."""
+    """An HTTP connection to a source, opened on first use. Other threads may call only `cut`."""
 
     def __init__(
         self,
@@ -57,7 +57,11 @@ class Link:
         check: Callable[[], None],
         fetch: str = "",
     ) -> None:
-        """Create an unconnected link. `fetch` is the ID by which the source recognizes the link's fetch."""
+        """Create the link without connecting.
+
+        `fetch` is an ID that is sent with every request, so that the source can tell which connections belong
+        to the same fetch.
+        """
         url = urlsplit(address)
         if url.scheme not in ("http", "https") or not url.hostname:
             raise ValueError(f"the address of a source must look like http://host:port, not {address!r}")
@@ -122,7 +126,10 @@ class Link:
         return secure
 
     def request(self, method: str, path: str, headers: dict[str, str], *, patience_s: float = 0.0) -> Reply:
-        """Send a request and return the response's headers; `patience_s` extends the stall timeout."""
+        """Send a request, and return the status and headers of the response.
+
+        The source has `stall_s` plus `patience_s` seconds to respond.
+        """
         if self._sock is None:
             self.open()
         sock = self._sock

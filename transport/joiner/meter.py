@@ -31,10 +31,11 @@ class Meter:
         return self._at + WINDOW_S
 
     def look(self, now: float, floor: float) -> list[tuple[str, float]]:
-        """Update the rates if an update is due, and return the sources below `floor` bytes per second.
+        """Update the transfer rates if an update is due, and return the sources that are too slow.
 
-        Each source is returned only once, and only if it was sending at both the start and the end of the
-        window.
+        The result lists the address and rate of each source that sent less than `floor` bytes per second. A
+        source is reported at most once per fetch, and only if it was sending at both the start and the end of
+        the measurement interval.
         """
         if now < self.next_look:
             return []

@@ -19,16 +19,19 @@ from transport.joiner.link import Garbled, Link, Reply
 from transport.source import visits
 
 SLOWER: Final = 4
-"""The factor by which an extent may take longer than it would at the sources' median rate."""
+"""How many times longer than expected a range of chunks may take before it is reassigned.
+
+The expected time is computed from the median transfer rate of the sources.
+"""
 CONTENT_RANGE: Final = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18})")
 
 
 class Overdue(Exception):
-    """The extent took too long, and another source can take it over."""
+    """A range of chunks is arriving too slowly, and another source is available to send the rest."""
 
 
 class Receiver:
-    """The receiver of the data on one connection."""
+    """Receives ranges of chunks from one source over one connection, and writes them to the destination."""
 
     def __init__(self, context: FetchContext, source: Source) -> None:
         self.context, self.source = context, source
@@ -66,7 +69,10 @@ class Receiver:
         return bool(rates) and late > SLOWER * (extent.end - extent.start) / statistics.median(rates)
 
     def extent(self, link: Link, extent: Extent) -> None:
-        """Receive an extent into the destination; always return any missing chunks to the ledger."""
+        """Receive a range of chunks into the destination.
+
+        Chunks that do not arrive, for whatever reason, are marked in the ledger as still to be fetched.
+        """
         context, source = self.context, self.source
         _, ledger, destination = context.work
         at, avoid = extent.start, extent.avoid

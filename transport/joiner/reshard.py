@@ -1,8 +1,9 @@
-"""Work out which bytes of which source shard make up this rank's part of a state.
+"""Work out which bytes this rank needs from each shard of a state that is sharded differently.
 
-The manifests of all shards and the destination state determine the selections. A selection lists the boxes
-(rectangular tensor slices) that are needed from one shard, as one contiguous byte sequence that a
-`Destination` receives like any other. This module uses no sockets.
+The inputs are the manifests of all source shards and this rank's destination state. The outputs are
+selections. A selection lists the rectangular tensor slices (boxes) that are needed from one shard. The slices
+are concatenated into one byte sequence, so a `Destination` can receive them in the same way as a whole state.
+This module uses no sockets.
 """
 
 from __future__ import annotations
@@ -25,21 +26,25 @@ from transport.state.match import Target, match
 from transport.state.tree import unflatten
 
 PIECE: Final = 8 << 20
-"""The maximum number of bytes in one part; larger slices are split."""
+"""The maximum size in bytes of one requested tensor slice. Larger slices are split."""
 SMALL: Final = 64 << 10
-"""The size in bytes below which parts get a separate selection, because a request can list only so many."""
+"""The size in bytes below which a tensor slice counts as small.
+
+Small slices are fetched separately from large ones, because one request can list only a limited number of
+slices.
+"""
 
 
 @dataclass(slots=True)
 class Selection:
-    """The parts that are needed from one shard, concatenated into a data section of their own."""
+    """The tensor slices that are needed from one shard, treated as one contiguous byte sequence."""
 
     manifest: Manifest
     into: list[torch.Tensor]
     items: list[Rows]
 
     def spec(self, start: int, end: int) -> str:
-        """Return the query text that locates bytes `start` to `end` of the selection in the shard."""
+        """Return the URL query value that requests bytes `start` to `end` of this selection."""
         blocks = self.manifest.blocks
         index = bisect.bisect_right(blocks, start, key=lambda block: block.offset) - 1
         result = []
@@ -59,7 +64,7 @@ class _Draft:
     parts: list[tuple[Rows, TensorEntry, torch.Tensor]] = field(default_factory=list)
 
     def finish(self, manifest: Manifest) -> Selection:
-        """Build the selection, with the parts in the order in which the source stores them."""
+        """Build the selection, with the tensor slices in the order in which the source stores them."""
         self.parts.sort(key=lambda part: part[0].offset)
         blocks: list[Block] = []
         entries: list[TensorEntry] = []
@@ -83,7 +88,7 @@ class _Draft:
 
 
 def _chunk(blocks: Sequence[Block], size: int) -> int:
-    """Return a chunk size at which no chunk has more parts than one request may list."""
+    """Return a chunk size small enough that the tensor slices of any chunk can be listed in one request."""
     starts = [block.offset for block in blocks]
     chunk = DEFAULT_CHUNK
     while chunk > MIN_CHUNK:
@@ -98,11 +103,15 @@ def _chunk(blocks: Sequence[Block], size: int) -> int:
 
 
 class Resharding:
-    """The selections from all shards, and the state that is assembled from them."""
+    """A plan of which tensor slices to fetch from each shard, and the state that is assembled from them."""
 
     @torch.no_grad()
     def __init__(self, manifests: Sequence[Manifest], into: object, *, prefer: int) -> None:
-        """Plan the selections. `prefer` differs between ranks and picks one of several equal shards."""
+        """Plan which tensor slices to fetch from each shard.
+
+        If several shards hold the same slice, `prefer` determines which of them is used. Each rank passes a
+        different value.
+        """
         self._manifests = manifests
         self._tables = [{entry.name: entry for entry in manifest.tensors} for manifest in manifests]
         self._tree = manifests[0].tree
@@ -128,7 +137,7 @@ class Resharding:
 
     @property
     def selections(self) -> list[tuple[Selection, Selection]]:
-        """Return, for each shard, the selection of its large parts and the selection of its small parts."""
+        """Return two selections per shard: one for its large tensor slices and one for its small ones."""
         return [
             (large.finish(manifest), small.finish(manifest))
             for manifest, (large, small) in zip(self._manifests, self._drafts, strict=True)
@@ -191,5 +200,5 @@ class Resharding:
 
 
 def whole_shape(entry: TensorEntry) -> tuple[int, ...]:
-    """Return a tensor's global shape, of which a DTensor's entry describes only one shard."""
+    """Return the global shape of a tensor. For a DTensor, `entry.shape` is only the local shard's shape."""
     return entry.shape if entry.dist is None else entry.dist.shape

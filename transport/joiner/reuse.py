@@ -1,8 +1,8 @@
 """Find the chunks that the destination already holds, so that only the other chunks are fetched.
 
 This module hashes the destination's memory chunk by chunk and compares the hashes with the source's
-checksums. It first tries a few evenly spaced chunks. If none of them matches, which is the case after a step
-of most optimizers, it hashes nothing more.
+checksums. It starts with a sample of evenly spaced chunks. If no sampled chunk matches, the remaining chunks
+are not hashed. That is the usual case after an optimizer step, because most optimizers change every chunk.
 """
 
 from __future__ import annotations
@@ -22,14 +22,18 @@ from transport.state.manifest import checksum
 logger = logging.getLogger(__name__)
 
 SAMPLE: Final = 16
-"""The number of chunks that are tried first."""
+"""The number of chunks that are sampled to decide whether comparing all chunks is worthwhile."""
 
 
 class Reuse:
     """The search for reusable chunks, which runs in the calling thread before any data is requested."""
 
     def __init__(self, context: FetchContext, check: Callable[[], None]) -> None:
-        """Prepare the search. `check` is called with `context.changed` held, and raises to end the fetch."""
+        """Prepare the search for reusable chunks.
+
+        `check` is a callback that raises if the fetch must end. It is called while the lock `context.changed`
+        is held.
+        """
         self._context, self._check = context, check
 
     def run(self) -> None:
@@ -89,7 +93,10 @@ class Reuse:
         return digest
 
     def _compare(self, ledger: Ledger, destination: Destination, number: int) -> bool:
-        """Keep a chunk if it is correct; return False if its expected checksum does not arrive in time."""
+        """Mark a chunk as done if the destination already holds the correct bytes for it.
+
+        Return False if the chunk's expected checksum does not arrive in time, and True otherwise.
+        """
         context = self._context
         late = time.monotonic() + context.settings.stall_s
         with context.changed:

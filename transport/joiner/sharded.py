@@ -71,7 +71,7 @@ class ShardedFetch:
             fetch.abort(error)
 
     def _side_by_side(self, steps: Sequence[Callable[[], _T]]) -> list[_T]:
-        """Run one function per fetch in parallel and return the results; the first error aborts all."""
+        """Run the functions in parallel and return their results. If one raises, abort all fetches."""
         results: dict[int, _T] = {}
         errors: list[BaseException] = []
 

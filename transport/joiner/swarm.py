@@ -22,10 +22,10 @@ MAX_SWARM: Final = 16
 PATIENCE_S: Final = 1.0
 """The minimum number of seconds without progress before another joiner counts as stalled.
 
-The limit is the larger of this value and the transfer time of four chunks.
+If transferring four chunks takes longer than this value, that transfer time is used instead.
 """
 SLOWER: Final = 4
-"""The factor by which a joiner may be slower than the sources before it is no longer waited for."""
+"""How many times slower than the sources another joiner may send before the sources are used instead."""
 
 
 @dataclass(slots=True)
@@ -49,7 +49,10 @@ class Peer:
 
 
 def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
-    """Return the swarm of the joiner `own` and its index there. An unlisted joiner forms its own swarm."""
+    """Return the addresses of the joiners that exchange chunks with `own`, and the index of `own`.
+
+    The returned list includes `own`. If `own` is not in `joiners`, the list contains only `own`.
+    """
     everyone = list(dict.fromkeys(joiners))
     if own not in everyone:
         return [own], 0
@@ -59,7 +62,7 @@ def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
 
 
 class Swarm:
-    """The joiners that fetch one version, as seen by one of them."""
+    """One joiner's view of how the chunks are divided among the joiners that fetch the same version."""
 
     def __init__(self, num_chunks: int, num_joiners: int, turn: int, started: float) -> None:
         self.num_chunks, self.num_joiners, self.turn, self.started = num_chunks, num_joiners, turn, started
@@ -71,9 +74,11 @@ class Swarm:
         return self.turn * self.num_chunks // self.num_joiners
 
     def wanted(self, peers: Sequence[Peer], open_chunks: Mask, now: float, chunk_s: float) -> Mask:
-        """Return the chunks to request from the sources, among the chunks that no worker is fetching.
+        """Return a mask of the chunks to request from the sources instead of from other joiners.
 
-        `chunk_s` is the seconds that a source needs to send a chunk on one connection, or 0 if unknown.
+        Only the chunks in `open_chunks`, which no worker is fetching yet, are considered. `chunk_s` is the
+        number of seconds that a source needs to send one chunk on one connection, or 0 if that time is
+        unknown.
         """
         here = np.zeros(self.num_chunks, np.bool_)
         hopeful = {self.turn}
@@ -88,12 +93,12 @@ class Swarm:
 
     @staticmethod
     def _slow(peer: Peer, open_chunks: Mask, chunk_s: float) -> bool:
-        """Return True if the sources could send another joiner's chunks much faster than that joiner."""
+        """Return True if fetching the chunks that `peer` has would be much faster from the sources."""
         count = int((peer.have & open_chunks).sum())
         return bool(chunk_s) and count * peer.chunk_s > SLOWER * count * chunk_s + PATIENCE_S
 
     def _hopeful(self, peer: Peer, now: float, chunk_s: float) -> bool:
-        """Return True if another joiner is likely to receive the chunks that it owns soon enough."""
+        """Return True if `peer` is expected to get its assigned chunks soon enough to wait for them."""
         patience_s = max(PATIENCE_S, 4 * chunk_s)
         got = int(peer.have.sum())
         if got == self.num_chunks:
@@ -108,7 +113,7 @@ class Swarm:
         return not chunk_s or theirs_s <= 2 * missing * chunk_s + patience_s
 
     def _share_out(self, turns: tuple[int, ...]) -> list[Mask]:
-        """Return the chunks that each joiner in `turns` owns if only these joiners take part."""
+        """Divide all chunks among the joiners whose indices are in `turns`; return one mask per joiner."""
         shares = self._shares.get(turns)
         if shares is None:
             shares = [np.zeros(self.num_chunks, np.bool_) for _ in turns]

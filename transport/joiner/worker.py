@@ -24,24 +24,34 @@ from transport.joiner.swarm import Peer
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
 
 POLL_S: Final = 2.0
-"""The number of seconds that one request waits at a source that has not published anything yet."""
+"""The number of seconds for which a source may hold a request open while it has nothing to send yet."""
 PAUSE_S: Final = 0.05
 MAX_PAUSE_S: Final = 1.0
 HEDGE_S: Final = 0.1
 """The number of seconds to wait for a source's manifest before also asking the next source."""
 MAX_LOST: Final = 3
-"""The number of consecutive broken connections, with no complete chunk, after which a source is dropped."""
-WATCH_S: Final = 0.01
-"""The seconds between two polls of another joiner's chunks, multiplied by the number of other joiners.
+"""The number of connection failures in a row after which a source is dropped.
 
-The polled joiner responds once it has more chunks.
+The count is reset whenever the source delivers a complete chunk.
+"""
+WATCH_S: Final = 0.01
+"""The base interval in seconds for asking another joiner which chunks it has.
+
+The pause between two requests is this value times the number of other joiners. The polled joiner delays its
+response until it has new chunks.
 """
 VERSION_GRACE_S: Final = 0.5
-"""The number of seconds for which a source may serve another version, because it may be about to switch."""
+"""How many seconds after the start of a fetch a source with the wrong version is still retried.
+
+Such a source may be about to publish the requested version.
+"""
 
 
 class Worker:
-    """The thread for one connection to one source. A source's first worker also does the handshake."""
+    """The thread that downloads data over one connection to one source.
+
+    The first worker of each source also checks that the source has the requested version.
+    """
 
     def __init__(self, context: FetchContext, source: Source, *, first: bool) -> None:
         self.context = context
@@ -126,7 +136,10 @@ class Worker:
         link.close()
 
     def _is_news(self) -> bool:
-        """Return True if a failure is new, and not one that another connection to the source just had."""
+        """Return True if a failure should be counted against the source.
+
+        A failure is not counted while the source is still paused after a failure on another connection.
+        """
         return time.monotonic() >= self.source.resume_at
 
     @staticmethod
@@ -140,7 +153,10 @@ class Worker:
         self.context.check()
 
     def _wait_turn(self) -> None:
-        """Wait briefly, so that earlier sources can respond first and, if they suffice, send all the data."""
+        """Wait briefly before contacting this source, so that sources listed earlier can respond first.
+
+        If the state is small enough, the earlier sources send all of it and this source is never contacted.
+        """
         until = self.context.started + HEDGE_S * self.source.turn
         with self.context.changed:
             while not (self.context.hurry or self._is_needed()) and (left := until - time.monotonic()) > 0:
@@ -225,7 +241,7 @@ class Worker:
     # Data
 
     def _next_extent(self) -> Extent | None:
-        """Wait for the next extent to fetch and return it, or return None once the source is dropped."""
+        """Wait for the next range of chunks to fetch and return it; return None if the source is dropped."""
         context, source = self.context, self.source
         with context.changed:
             _, ledger, _ = context.work

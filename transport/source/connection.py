@@ -1,8 +1,9 @@
 """Serve one connection: read requests and send responses, within size and time limits.
 
-Data is sent in slices of a few milliseconds, so that a caller who waits to modify the memory never has to
-wait for a slow client. A client on the same host is sent the memory addresses instead of the data.
-`routes.py` decides the content of each response.
+Data is sent in pieces that take a few milliseconds each. A caller that wants to modify the published tensors
+therefore waits only for the current piece, not for a slow client's whole download. A client on the same host
+receives the memory addresses of the data and reads the data directly. `routes.py` decides the content of each
+response.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ logger = logging.getLogger(__name__)
 
 PIECE: Final = 8 << 20
 LIVE_S: Final = 0.004
-"""The usual seconds that `withdraw` waits for a slow reader of live memory; the maximum is twice this."""
+"""The timeout in seconds of one socket send from the published tensors.
+
+The timeout limits how long `withdraw` waits for a slow client: usually this long, and at most twice as long.
+"""
 _NOTHING: Final = Request("", "", {}, {})
 
 
@@ -38,7 +42,11 @@ class Limits:
 
     connections: int = 256
     head_s: float = 5.0
-    """The seconds allowed for a request's headers, from connecting or from a later request's first byte."""
+    """The number of seconds that a client has to send the headers of a request.
+
+    For the first request, the time starts when the client connects. For later requests, it starts at the
+    request's first byte.
+    """
     idle_s: float = 60.0
     """The seconds that a connection may be idle between two requests."""
     stall_s: float = 10.0
@@ -71,7 +79,7 @@ class Connection:
         self._stopping = False
         self._buffer = bytearray()
         self.span = (0, 0)
-        """The byte range of the data section that is still to be sent."""
+        """The byte range of the state's data that the current response has not sent yet."""
         self._visited: Publication | None = None
         self._local = False
         self.task: Task | None = None
@@ -166,7 +174,7 @@ class Connection:
         return head
 
     def _send(self, response: Response, request: Request) -> None:
-        """Send a response: first its own body, then its byte range of the state, if it has one."""
+        """Send the headers and `response.body`, followed by the requested bytes of the state, if any."""
         stall_s, content = self._service.limits.stall_s, response.content
         if content is None or response.start == response.end or request.method == "HEAD":
             body = b"" if request.method == "HEAD" else response.body
@@ -195,7 +203,10 @@ class Connection:
                 self.span = (0, 0)
 
     def _send_converted(self, response: Response, content: Publication, start: int, end: int) -> None:
-        """Send a range of a file whose layout differs from the memory's, from small copies of the memory."""
+        """Send a byte range of the state in file layout, when that differs from the layout in memory.
+
+        The memory is copied and converted in small pieces.
+        """
 
         def read(low: int, high: int) -> Iterator[memoryview]:
             for at in range(low, high, PIECE):
@@ -212,7 +223,11 @@ class Connection:
                 wire.send_all(self.sock, view[at : at + PIECE], stall_s)
 
     def _hand_over(self, response: Response, request: Request, content: Publication) -> bool:
-        """Send the data's addresses and wait until the joiner has read it; return False if not possible."""
+        """Let a client on the same host read the data directly from this process's memory.
+
+        Send the memory addresses, and wait until the client reports that it has finished reading. Return
+        False if direct reading is not possible.
+        """
         if near.MEMORY not in request.headers or not (self._local and self._service.same_host):
             return False
         if request.headers.get("host", "").rpartition(":")[2] != str(self.sock.getsockname()[1]):

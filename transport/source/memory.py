@@ -28,16 +28,19 @@ class Withdrawn(Exception):
 
 
 class Memory:
-    """The memory of a data section and its current readers. Any thread may call its methods."""
+    """The memory that holds a published state's bytes, and a record of who is reading it.
+
+    Any thread may call its methods.
+    """
 
     def __init__(self, views: Views, *, on_cpu: bool = True, copy: torch.Tensor | None = None) -> None:
         self.views = views
         self.on_cpu = on_cpu
         """True if the memory is host memory, which a socket can send directly."""
         self.copy = copy
-        """The buffer behind the memory if it is a private copy, or None for the live tensors."""
+        """The buffer that holds the bytes if they were copied, or None if the original tensors are served."""
         self.leaving = False
-        """True while `close` waits for the readers to finish, and afterwards."""
+        """True from the moment that `close` is called."""
         self._changed = threading.Condition()
         self._cuts: list[Callable[[], None]] = []
         self._answers = 0
@@ -45,7 +48,10 @@ class Memory:
 
     @contextlib.contextmanager
     def answering(self) -> Iterator[None]:
-        """Mark a response that consists of several reads, so that `close` waits for it up to its timeout."""
+        """Mark a response as in progress for the duration of the `with` block.
+
+        A response may consist of several reads. `close` waits for the whole response, up to its timeout.
+        """
         with self._changed:
             if self.leaving:
                 raise Withdrawn
@@ -59,7 +65,11 @@ class Memory:
 
     @contextlib.contextmanager
     def reading(self, cut: Callable[[], None]) -> Iterator[Memory]:
-        """Keep the memory unchanged inside the block. Another thread may call `cut` to abort the read."""
+        """Register a reader for the duration of the `with` block, so that the memory is not modified.
+
+        `cut` is a callback that aborts the read. `close` calls it from another thread if the read takes too
+        long.
+        """
         with self._changed:
             if self._closed:
                 raise Withdrawn
@@ -99,7 +109,10 @@ class Memory:
 def copy_of(
     size: int, pieces: Iterable[tuple[int, Iterator[memoryview]]], copy: torch.Tensor | None = None
 ) -> Memory:
-    """Copy the pieces to their offsets in a buffer of `size` bytes, reusing `copy` if it has that size."""
+    """Copy `(offset, views)` pieces into a buffer of `size` bytes, and return the buffer as a `Memory`.
+
+    The existing buffer `copy` is reused if it has the right size.
+    """
     if copy is None or copy.numel() != size:
         private = mmap.mmap(-1, max(1, size), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         with contextlib.suppress(OSError, AttributeError):
@@ -114,7 +127,7 @@ def copy_of(
 
 
 def available_memory() -> int:
-    """Return the number of bytes of memory that are available on both the host and this container."""
+    """Return the available memory in bytes: the lower of the host's and the container's free amounts."""
     found = re.search(r"^MemAvailable:\s+(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
     free = int(found[1]) << 10 if found is not None else 0
     group = Path("/sys/fs/cgroup")

@@ -1,8 +1,12 @@
-"""Hold what a process serves: its published state, and the verified chunks of a state that it is fetching.
+"""Hold the data that a process offers to clients.
 
-Clients read the live tensors until `withdraw` is called. After that they read a copy of the owed chunks,
-which are the chunks that the fetches in progress still need. Checksums are computed on first request, so
-publishing a large state takes no longer than publishing a small one. This module contains no HTTP code.
+The data is the process's published state, or the verified chunks of a state that the process is itself still
+fetching.
+
+Clients read directly from the original tensors until `withdraw` is called. After that, fetches in progress
+read from a copy of the chunks that they still need (the owed chunks). Checksums are computed on first
+request, so publishing a large state takes no longer than publishing a small one. This module contains no HTTP
+code.
 """
 
 from __future__ import annotations
@@ -23,9 +27,12 @@ from transport.state.manifest import Manifest, checksum, dump
 logger = logging.getLogger(__name__)
 
 INLINE_HASHES: Final = 16 << 20
-"""The maximum state size in bytes for which the manifest includes the checksums (about 1 ms to compute)."""
+"""The largest state size in bytes for which the checksums are included in the manifest.
+
+Computing the checksums of a state of this size takes about 1 ms.
+"""
 RETURN_S: Final = 1.0
-"""The number of seconds that an unfinished fetch may be disconnected before its chunks are released."""
+"""The number of seconds to wait for a disconnected client before freeing the chunks kept for it."""
 MARGIN: Final = 1 << 30
 """The number of bytes of memory that must remain free after a copy is made."""
 Sender = Callable[["Publication", str, int, int], int | None]
@@ -37,7 +44,7 @@ process's rank in the group, or None if it cannot send.
 
 
 class Publication:
-    """The served bytes of one version: either the whole state or only the chunks that have been added."""
+    """One version of a state that clients can fetch, either completely or only the chunks added so far."""
 
     def __init__(
         self, manifest: Manifest, memory: Memory, *, whole: bool = True, sender: Sender | None = None
@@ -45,9 +52,12 @@ class Publication:
         self.manifest, self.version = manifest, manifest.version
         self.memory, self.sender = memory, sender
         self.whole = whole
-        """True for a whole state, with a manifest; False for the chunks that a joiner serves to its peers."""
+        """True if this is a complete state with a manifest.
+
+        False if it holds only the chunks that this process has fetched so far and shares with other joiners.
+        """
         self.retired = False
-        """True if only the fetches that have already started are still served."""
+        """True if new fetches are refused. Fetches that have already started can continue."""
         self.visits = Visits(manifest.num_chunks, manifest.chunk)
         self._have: Mask = np.full(manifest.num_chunks, whole)
         self._changed = threading.Condition()
@@ -83,11 +93,11 @@ class Publication:
             self._changed.notify_all()
 
     def withdraw(self, grace_s: float, *, keep: bool) -> bool:
-        """Wait until no client reads the live memory; return True if owed chunks are still being served.
+        """Stop serving from the original tensors, and wait until no client reads them.
 
-        With `keep`, the chunks that unfinished fetches need are copied first and continue to be served,
-        provided that there is enough memory. Otherwise the readers get `grace_s` seconds to finish before
-        they are disconnected.
+        If `keep` is true and there is enough memory, the chunks that unfinished fetches still need are copied
+        first, and those fetches continue from the copy. Otherwise, the readers get `grace_s` seconds to
+        finish before they are disconnected. Return True if unfinished fetches continue from a copy.
         """
         live, kept = self.memory, False
         if keep and (owed := self.visits.owed()).any():
@@ -100,11 +110,15 @@ class Publication:
         return kept
 
     def _keep(self, owed: Mask) -> bool:
-        """Switch to serving a copy of the owed chunks; return False if there is not enough memory."""
+        """Copy the chunks that unfinished fetches still need (`owed`), and serve them from the copy.
+
+        Return False if there is not enough memory for the copy.
+        """
         free, need = available_memory() - MARGIN, int(owed.sum()) * self.manifest.chunk
         if need > free:
             logger.warning(
-                "no memory to copy version %s for the fetches in progress: %d MiB needed, %d MiB free",
+                "there is not enough memory to copy version %s so that unfinished fetches can continue: "
+                "the copy needs %d MiB, but only %d MiB are free",
                 self.version,
                 need >> 20,
                 max(0, free) >> 20,
@@ -118,7 +132,7 @@ class Publication:
             self.hashes(chunk, chunk + 1, live)
         self._have, self.memory = owed, copy
         logger.info(
-            "kept %d MiB of version %s for the fetches in progress, in %.3f s",
+            "kept %d MiB of version %s for the fetches in progress; copying them took %.3f s",
             need >> 20,
             self.version,
             time.monotonic() - begun,
@@ -151,7 +165,7 @@ class Publication:
 
 
 class Board:
-    """The registry of publications, in which requests look up a publication or wait for one."""
+    """The registry of this process's publications. Request handlers use it to find or wait for a version."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -159,7 +173,7 @@ class Board:
         self._closed = False
 
     def put(self, publication: Publication) -> None:
-        """Start answering requests from this publication."""
+        """Make a publication available to clients."""
         with self._changed:
             self._here.append(publication)
             self._changed.notify_all()
@@ -167,7 +181,10 @@ class Board:
     def wait(
         self, version: str, timeout_s: float = 0.0, *, fetch: str = "", partial: bool = False
     ) -> Publication | None:
-        """Return the publication of this version, or otherwise the current one; wait if neither exists."""
+        """Return the publication of `version`, or the current publication if that version is missing.
+
+        If neither exists, wait up to `timeout_s` seconds for one, and return None if none appears.
+        """
 
         def find() -> Publication | None:
             there = [p for p in self._here if not p.retired or p.visits.knows(fetch)]
@@ -179,7 +196,11 @@ class Board:
             return find()
 
     def retire(self, *, whole: bool) -> list[Publication]:
-        """Refuse new fetches of the publications and return them; only partial ones unless `whole` is set."""
+        """Make publications refuse new fetches, and return the affected publications.
+
+        Partial publications (chunks shared with other joiners) are always affected. Complete states are
+        affected only if `whole` is true.
+        """
         with self._changed:
             retired = [p for p in self._here if not p.retired and (whole or not p.whole)]
             for publication in retired:

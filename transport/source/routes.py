@@ -37,7 +37,10 @@ from transport.wire import BadHead, parse_head
 MAX_WAIT_S: Final = 30.0
 MAX_HASHES: Final = 4096
 CHECKSUM: Final = "x-checksum-xxh3-128"
-"""The response header that holds the checksum of a body that no chunk checksum covers."""
+"""The name of the response header that holds a checksum of the response body.
+
+It is used for bodies that are not verified by chunk checksums, such as the manifest.
+"""
 
 REASONS: Final = {
     200: "OK", 206: "Partial Content", 304: "Not Modified", 400: "Bad Request", 401: "Unauthorized",
@@ -63,7 +66,7 @@ class Request:
 
 @dataclass(slots=True)
 class Response:
-    """An HTTP response, which consists of `body` followed by bytes `start` to `end` of `content`, if set."""
+    """An HTTP response. If `content` is set, its bytes `start` to `end` are sent after `body`."""
 
     status: int
     headers: dict[str, str] = field(default_factory=dict)
@@ -75,7 +78,10 @@ class Response:
     asked: Publication | None = None
     """The publication that the request referred to."""
     converted: tuple[int, int] | None = None
-    """If set, the range of a file's data that is computed from `content` and sent in its place."""
+    """The byte range to send in file layout, if `content` must be converted to that layout first.
+
+    If this is None, `content` is sent as it is laid out in memory.
+    """
 
     @property
     def content_length(self) -> int:
@@ -120,7 +126,7 @@ def error(status: int, message: str, *, close: bool = False, **extra: str | None
 
 
 def respond(request: Request, token: str, board: Board) -> Response:
-    """Return the response to a request. This function may raise `Withdrawn`."""
+    """Return the response to a request. Raise `Withdrawn` if the state is withdrawn in the meantime."""
     if not authorized(request, token):
         return error(401, "the token is missing or wrong", close=True)
     if request.method not in ("GET", "HEAD"):
@@ -183,7 +189,10 @@ def _data(request: Request, publication: Publication) -> Response:
 
 
 def _sent(request: Request, publication: Publication) -> Response:
-    """Start sending the state over a process group; respond with this rank, or an empty body on failure."""
+    """Start sending the state over a process group.
+
+    The response body is this process's rank in the group, or is empty if the state cannot be sent that way.
+    """
     manifest, query = publication.manifest, request.query
     if not _lists(request.headers.get("if-match", "*"), manifest.etag):
         return _differs(publication, manifest.etag)
@@ -247,7 +256,10 @@ def _differs(publication: Publication, etag: str) -> Response:
 
 
 def _ranged(request: Request, publication: Publication, etag: str, header: bytes = b"") -> Response:
-    """Respond with all or a range of the file header and data section, honoring RFC 9110 conditions."""
+    """Respond with `header` followed by the state's data, or with the requested byte range of the two.
+
+    Conditional request headers such as `If-Match` are handled as RFC 9110 specifies.
+    """
     manifest = publication.manifest
     converts = bool(header) and not is_dense(manifest)
     size = len(header) + (dense_size(manifest) if converts else manifest.size)
@@ -287,7 +299,10 @@ def _lists(condition: str, etag: str) -> bool:
 
 
 def parse_range(spec: str, size: int) -> tuple[int, int] | tuple[()] | None:
-    """Return the start and end of a single byte range, () if it is unsatisfiable, or None to ignore it."""
+    """Parse an HTTP `Range` header that names one byte range, and return the range as `(start, end)`.
+
+    Return `()` if the range lies outside the content, and None if the header should be ignored.
+    """
     unit, _, span = spec.partition("=")
     first, dash, last = span.strip().partition("-")
     if unit.strip().lower() != "bytes" or not dash or "," in span or len(span) > 40:

@@ -1,7 +1,7 @@
-"""Describe compactly which bytes of a data section make up a slice of a tensor, and gather those bytes.
+"""Describe compactly which bytes of a state's data make up a slice of a tensor, and gather those bytes.
 
-A box (a rectangular slice of a tensor) is a set of equally long byte runs at regular distances. This module
-uses no sockets. A source uses it to validate a client's request.
+In memory, a rectangular slice of a tensor (a box) consists of contiguous byte runs that have equal length and
+regular strides. A source also uses this module to validate a client's request. This module uses no sockets.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy.typing as npt
 from transport.source.memory import Views
 
 MAX_BYTES: Final = 16 << 20
-"""The maximum number of bytes in one request, and also in one box."""
+"""The maximum number of bytes that one request may ask for, and the maximum size of one tensor slice."""
 MAX_ITEMS: Final = 300
 MAX_DIMS: Final = 64
 
@@ -26,10 +26,11 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """A strided set of runs of `run` bytes each, of which the first starts at byte `offset`.
+    """The location of a tensor slice in memory, as contiguous byte runs at regular strides.
 
-    The object selects `length` bytes of the concatenated runs, after skipping `skip` bytes. `dims` gives the
-    positions of the runs as pairs of a count and a distance in bytes, outermost dimension first.
+    Each run is `run` bytes long, and the first run starts at byte `offset`. `dims` has one pair of a count
+    and a stride in bytes per dimension, outermost dimension first. Of the concatenated runs, the first `skip`
+    bytes are skipped and the next `length` bytes are selected.
     """
 
     offset: int
@@ -56,7 +57,10 @@ class Rows:
 def box_rows(
     base: int, itemsize: int, strides: Sequence[int], offset: Sequence[int], shape: Sequence[int]
 ) -> Rows:
-    """Return the rows of a slice of the tensor at byte `base`; `offset` and `shape` are in elements."""
+    """Return the byte runs that make up a slice of a tensor whose data starts at byte `base`.
+
+    The slice's `offset` and `shape` and the tensor's `strides` are counted in elements.
+    """
     start = base + itemsize * sum(o * s for o, s in zip(offset, strides, strict=True))
     run = itemsize
     dims: list[tuple[int, int]] = []
@@ -79,7 +83,7 @@ def dump(items: Sequence[Rows]) -> str:
 
 
 def parse(text: str, size: int) -> list[Rows]:
-    """Parse the rows of a data section of `size` bytes; raise ValueError if they are invalid."""
+    """Parse the text that `dump` produced; raise ValueError if it is invalid for data of `size` bytes."""
     items = []
     for part in text.split(";", MAX_ITEMS):
         numbers = [int(number) for number in part.split(",", 4 + 2 * MAX_DIMS)]

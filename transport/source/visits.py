@@ -1,7 +1,8 @@
 """Track the clients that are fetching a published state, and the chunks that they still need.
 
-These owed chunks must be kept if the state is withdrawn during a fetch. A fetch sends its ID and a bitmap of
-its chunks with each request. A client that sends neither is owed only the rest of its current response.
+If the state is withdrawn during a fetch, these chunks (the owed chunks) must be kept. With each request, a
+client sends the ID of its fetch and a bitmap of the chunks that it already has. For a client that sends
+neither, only the rest of the current response is kept.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ FETCH: Final = "x-fetch"
 HAVE: Final = "x-have"
 """The request header that holds a base64 bitmap of the chunks that the fetch already has."""
 MAX_LISTED: Final = 1 << 16
-"""The maximum number of chunks for which a fetch sends the bitmap; more would make the header too long."""
+"""The maximum number of chunks for which a client sends the bitmap of the chunks that it has.
+
+For a state with more chunks, the bitmap would make the request header too long.
+"""
 MAX_FETCHES: Final = 1024
 """The maximum number of fetches that are remembered, including those whose connections have closed."""
 
@@ -53,7 +57,7 @@ class Visits:
         self._last = time.monotonic()
 
     def see(self, visitor: Visitor, fetch: str, have: str) -> None:
-        """Record a request on a connection, with its fetch's ID and chunk bitmap if it has them."""
+        """Record a request from `visitor`, with the fetch ID and the chunk bitmap if the request has them."""
         missing = None if not have else _parse(have, self._num_chunks)
         with self._lock:
             self._visitors[visitor] = fetch
