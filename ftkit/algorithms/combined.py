@@ -84,13 +84,15 @@ class CombinedOptimizer(torch.optim.Optimizer):
         """Load what `state_dict` returned."""
         saved = state_dict.get("optimizers", ())
         if len(saved) != len(self.optimizers):
-            raise ValueError(f"the state is not that of a list of {len(self.optimizers)} optimizers")
+            raise ValueError(f"the state dict was not saved from a list of {len(self.optimizers)} optimizers")
         for member, state in zip(self, saved, strict=True):
             load_optimizer_state(member, state)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Raise `ConfigError`, because it is unclear which optimizer should get the new group."""
-        raise ConfigError("this wraps several optimizers; call add_param_group() on the one that you mean")
+        raise ConfigError(
+            "this object wraps several optimizers; call add_param_group() on one of the original optimizers"
+        )
 
     def __repr__(self) -> str:
         return repr(self.optimizers)

@@ -23,7 +23,7 @@ from ftkit.manager import Manager, engine_of
 
 _NO_JOIN = (
     "join() is not supported, because all replicas vote on every step. Give all replicas the same number of "
-    "steps: ftkit.DataLoader does so for any dataset"
+    "steps, for example by using ftkit.DataLoader, which ensures that for any dataset"
 )
 
 

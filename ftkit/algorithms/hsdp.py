@@ -98,6 +98,6 @@ def shard(module: nn.Module, *, units: Iterable[nn.Module] | None = None, **opti
     torch_fully_shard(module, **options)
     if apart := {name for name, _ in module.named_parameters()} - names:
         raise ConfigError(
-            f"{min(apart)} is in two units, which would train separate copies of it; pass `units` "
-            "in which one unit contains both uses"
+            f"{min(apart)} is shared by two FSDP units, which would train separate copies of it; choose "
+            "`units` so that all modules that use this parameter are in the same unit"
         )

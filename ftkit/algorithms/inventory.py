@@ -97,8 +97,8 @@ class Inventory:
             if isinstance(parameter, DTensor) and int(parameter.device_mesh.mesh.max()) >= ranks:
                 raise ConfigError(
                     f"{name} is spread over the ranks {parameter.device_mesh.mesh.flatten().tolist()}, but "
-                    f"this replica group has {ranks}: a mesh stays within its group, and ftkit averages over "
-                    "the groups"
+                    f"this replica group has only {ranks}; build the device mesh from the ranks of one "
+                    "group, because ftkit itself averages over the groups"
                 )
 
     def refuse_replaced(self) -> None:

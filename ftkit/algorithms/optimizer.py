@@ -186,7 +186,7 @@ class Optimizer(torch.optim.Optimizer):
         """
         if every_step and isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ConfigError(
-                "ReduceLROnPlateau follows a metric: register it with `every_step=False`, and step it "
+                "ReduceLROnPlateau needs a metric; register it with `every_step=False`, and step it "
                 "yourself with a metric that is the same on all replicas"
             )
 
@@ -418,8 +418,8 @@ class Optimizer(torch.optim.Optimizer):
         self._warned_of_averaging = True
         is_whole = num_unwrapped == sum(p.requires_grad for p in parameters_of(self.optimizer))
         logger.warning(
-            "%s is not wrapped, so step() averages its gradients. ftkit.DistributedDataParallel averages "
-            "them during the backward pass, which is faster",
+            "%s is not wrapped, so step() averages its gradients; wrap it in "
+            "ftkit.DistributedDataParallel to average them during the backward pass, which is faster",
             "the model" if is_whole else "a part of the trained parameters",
         )
 
@@ -454,7 +454,8 @@ class Optimizer(torch.optim.Optimizer):
                 self._warned_of_schedule = True
                 logger.warning(
                     "the learning rate schedule ends before training does, so training continues at the last "
-                    "rate. With `global_batch_size`, the number of steps does not depend on the replicas"
+                    "learning rate; pass `global_batch_size` to ftkit.DataLoader to make the number of steps "
+                    "independent of the number of replicas"
                 )
 
     def state_dict(self) -> dict[str, Any]:
@@ -482,7 +483,8 @@ def _refuse_state_across_groups(optimizer: torch.optim.Optimizer, ranks: int) ->
     if type(optimizer).__name__ == "ZeroRedundancyOptimizer" and getattr(optimizer, "world_size", 1) > ranks:
         raise ConfigError(
             "ZeroRedundancyOptimizer spreads its state over several replica groups, so no group has a full "
-            "state to heal from; give it a process group within this replica group"
+            "state to heal from; create the optimizer with a process group that contains only the ranks of "
+            "this replica group"
         )
 
 

@@ -387,8 +387,9 @@ class Replica:
             if step.scales and (passes.more_follow or not self.syncs_gradients) and not self._has_told:
                 self._has_told = True
                 logger.warning(
-                    "each step of this schedule divides all accumulated gradients, so earlier batches count "
-                    "less; pass scale_grads=False, and divide the loss by the number of micro-batches"
+                    "each step() of this pipeline schedule divides all accumulated gradients by the number "
+                    "of micro-batches, so earlier batches get less weight; pass scale_grads=False to the "
+                    "schedule, and divide the loss by the number of micro-batches"
                 )
         self._in_schedule = True
         try:
@@ -421,7 +422,7 @@ class Replica:
                     logger.warning(
                         "the gradients of %s and others are averaged in step(), because the backward pass "
                         "did not go through DistributedDataParallel. Call the wrapper and not the module "
-                        "inside it, and return tensors, or lists and dicts of tensors",
+                        "inside it, and make forward() return tensors, or lists and dicts of tensors",
                         self._names.get(parameter, "a parameter"),
                     )
                 return
@@ -438,7 +439,8 @@ class Replica:
             parameter is p for b in running.buckets[: len(running.sent)] for p in b.parameters
         ):
             raise ConfigError(
-                f"{self._names[parameter]} is used in several checkpoints; pass use_reentrant=False to them"
+                f"{self._names[parameter]} is used in several checkpoints (activation checkpointing); "
+                "pass use_reentrant=False to each checkpoint() call"
             )
         while self._is_next_complete(running):
             self._send(running)
@@ -544,7 +546,8 @@ class Replica:
         if held_back:
             raise FtkitError(
                 "FSDP2 has not reduced any gradient of this step: call set_requires_gradient_sync(True) "
-                "before the last of its backward passes, or let the last schedule `finalize_gradients`"
+                "before the last backward pass of the step, or pass finalize_gradients=True to the last "
+                "step() call of the pipeline schedule"
             )
         self.average_what_is_owed()
 

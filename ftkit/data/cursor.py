@@ -300,7 +300,7 @@ class Cursor:
         what = f"samples {str(indices[:8])[1:-1]}{' …' if len(indices) > 8 else ''} of {self._name!r}"
         if self._num_failed < _TRIES:
             logger.warning(
-                "%s were handed out, but optimizer.step() did not follow, so they are given back. To train "
+                "%s were drawn, but optimizer.step() did not follow, so they will be drawn again. To train "
                 "on several batches in a step, pass `accumulate` to the DataLoader; to leave a batch out, "
                 "call `skip()`",
                 what,

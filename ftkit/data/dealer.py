@@ -74,7 +74,9 @@ class Dealer:
     def open(self, stream: Stream, *, batch_size: int, group_rank: int, group_world_size: int) -> Dealer:
         """Start reading `stream`. Raises `ConfigError` if a stream is already open."""
         if self._stream is not None:
-            raise ConfigError("local training supports one ftkit.DataLoader; use torch's for other data")
+            raise ConfigError(
+                "local training supports one ftkit.DataLoader; use torch's DataLoader for any other data"
+            )
         if batch_size < 1:
             raise ConfigError(f"batch_size must be at least 1, not {batch_size}")
         self._stream, self.batch_size = stream, batch_size

@@ -26,19 +26,22 @@ logger = logging.getLogger(__name__)
 _ORDER = (
     "this loader chooses the samples itself; use `shuffle` and `seed`, or index the dataset through a Subset"
 )
-_PLACE = "the samples are assigned to the replicas that are alive in each step; leave it out"
+_PLACE = "the samples are assigned to the replicas that are alive in each step; remove this argument"
 
 _TORCH_OPTIONS: dict[str, tuple[object, str]] = {
     "drop_last": (
         False,
-        "batches continue across epochs, so only the last batch of the whole run can be short; leave it out",
+        "batches continue across epochs, so only the very last batch can be short; remove this argument",
     ),
     "sampler": (None, _ORDER),
     "batch_sampler": (None, _ORDER),
-    "generator": (None, "all replicas must shuffle alike; pass `seed`"),
-    "persistent_workers": (True, "the workers serve all epochs; call `close()` to restart them"),
-    "in_order": (True, "each step needs the samples that were assigned to it; leave it out"),
-    "pin_memory_device": ("", "memory is pinned for the current accelerator; leave it out"),
+    "generator": (None, "all replicas must shuffle in the same order; pass `seed` instead"),
+    "persistent_workers": (
+        True,
+        "the workers always stay alive across epochs; call `close()` to restart them",
+    ),
+    "in_order": (True, "each step needs the samples that were assigned to it; remove this argument"),
+    "pin_memory_device": ("", "memory is pinned for the current accelerator; remove this argument"),
     "num_replicas": (None, _PLACE),
     "rank": (None, _PLACE),
 }
@@ -207,7 +210,7 @@ class DataLoader:
         else:
             raise ConfigError(
                 "local training does not support accumulate and global_batch_size, because the replicas "
-                "share no steps; call optimizer.step() after as many batches as you like"
+                "step independently; to accumulate gradients, call optimizer.step() after several batches"
             )
         cursor = self._cursor
         self._group_takes = batch_size * group_world_size * (accumulate or 1)

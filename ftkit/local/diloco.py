@@ -280,8 +280,8 @@ class DiLoCo:
         """Let the round thread take a snapshot of the model now."""
         if len(self._trained()) != self._num_trained:
             raise ConfigError(
-                "the inner optimizer's parameters changed after local training was set up, and new ones "
-                "would not be averaged. Add all parameters, including frozen ones, before the setup"
+                "the inner optimizer's parameters changed after local training was set up, and new "
+                "parameters would not be averaged; add all parameters, even frozen ones, before the setup"
             )
         part, delay = self._round, self._schedule.delay
         if not self._rounds.under_way:

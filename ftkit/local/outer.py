@@ -352,7 +352,8 @@ class GivenOptimizer:
         self._optimizers = [given] if isinstance(given, torch.optim.Optimizer) else list(given)
         if len(self._optimizers) not in (1, len(fragments)):
             raise ConfigError(
-                f"{len(self._optimizers)} outer optimizers were given for {len(fragments)} fragments"
+                f"{len(self._optimizers)} outer optimizers were given for {len(fragments)} fragments; "
+                "pass one outer optimizer for the whole model, or one per fragment"
             )
         self._of = self._optimizers * (len(fragments) // len(self._optimizers))
         """The optimizer of each fragment."""
@@ -384,7 +385,9 @@ class GivenOptimizer:
             group["params"] = [ours.pop(id(p), p) for p in group["params"]]
         missing = [name for name, p in zip(part.names, part.parameters, strict=True) if id(p) in ours]
         if missing:
-            raise ConfigError(f"{missing[0]} is trained, but its outer optimizer does not have it")
+            raise ConfigError(
+                f"parameter {missing[0]} is trained, but is missing from the outer optimizer; add it there"
+            )
 
     @torch.no_grad()
     def step(self, fragment: int, gradient: torch.Tensor) -> None:

@@ -323,5 +323,5 @@ def test_an_outer_optimizer_must_have_all_trained_parameters() -> None:
     model = Parts([torch.ones(2), torch.ones(3)])
     outer = GlobalParameters(fragments_of(list(model.parts), model.parameters()))
     swapped = [torch.optim.SGD(part.parameters(), lr=1.0) for part in reversed(model.parts)]
-    with pytest.raises(ConfigError, match=r"0\.weight is trained, but its outer optimizer does not have it"):
+    with pytest.raises(ConfigError, match=r"0\.weight is trained, but is missing from the outer optimizer"):
         GivenOptimizer(outer, swapped)
