@@ -9,7 +9,10 @@ from typing import TypedDict
 
 
 class SettingArguments(TypedDict, total=False):
-    """The settings that `Manager` accepts, except `min_replicas` and `transport`. None means not given."""
+    """The keyword arguments of `Manager` that are settings, except `min_replicas` and `transport`.
+
+    Passing None is the same as omitting the argument.
+    """
 
     etcd: str | list[str] | tuple[str, ...] | None
     etcd_ca_cert: str | None

@@ -1,6 +1,7 @@
 """Find settings that contradict each other, and explain how to correct them.
 
-The module is pure. It receives the resolved values, their origins, and the environment.
+The module performs no I/O. The caller passes the value of each setting, the argument or variable that each
+value came from, and the environment variables.
 """
 
 from __future__ import annotations
@@ -19,11 +20,14 @@ _ORDERED = (
     ("rendezvous_timeout", "heal_timeout", False, "a heal takes longer than a rendezvous"),
     ("join_timeout", "quorum_timeout", False, "the wait for one member is part of the wait for the quorum"),
 )
-"""The settings that must be ordered: (lower, higher, whether strictly lower, reason)."""
+"""Pairs of settings in which the first value must not exceed the second.
+
+Each entry is (first setting, second setting, whether equal values are rejected too, reason for the rule).
+"""
 
 
 def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mapping[str, str]) -> list[str]:
-    """Return a message for each contradiction, which names both settings and the remedy."""
+    """Return one message per contradiction. Each message names the settings and says how to fix them."""
 
     def show(name: str) -> str:
         source = origin[name]
@@ -44,13 +48,14 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
     if found["group_rank"] >= found["group_world_size"]:
         problems.append(
             f"{show('group_rank')} must be below {show('group_world_size')}: "
-            "start with torchrun, or give both RANK and WORLD_SIZE"
+            "start the script with torchrun, or set both RANK and WORLD_SIZE"
         )
     if found["group_world_size"] > 1:
         problems += _group_problems(found, origin, environ)
     if found["advertise"] in WILDCARDS:
         problems.append(
-            f"advertise ({found['advertise']}) is not an address that others can reach: give a real one"
+            f"advertise ({found['advertise']}) is not an address that others can reach; "
+            "set it to an address of this host"
         )
     return problems + etcd_problems(found)
 
@@ -58,7 +63,7 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
 def _group_problems(
     found: Mapping[str, Any], origin: Mapping[str, str], environ: Mapping[str, str]
 ) -> list[str]:
-    """Return a message for each setting that a replica group with several ranks lacks."""
+    """Return a message for each setting that is missing but required when a replica has several ranks."""
     size = f"group_world_size is {found['group_world_size']}"
     problems = []
     if not origin["group_rank"]:
@@ -69,8 +74,9 @@ def _group_problems(
     local = environ.get("LOCAL_WORLD_SIZE", "")
     if not origin["replica_id"] and local.isdecimal() and int(local) < found["group_world_size"]:
         problems.append(
-            f"{size}, on several machines, but replica_id is not given: their hostnames differ; "
-            "set FTKIT_REPLICA_ID to one name on all of them"
+            f"{size} and the ranks run on several machines, but replica_id is not given; "
+            "set FTKIT_REPLICA_ID to the same name on all these machines, "
+            "since their hostnames differ"
         )
     return problems
 
@@ -85,11 +91,11 @@ def etcd_problems(found: Mapping[str, object]) -> list[str]:
     assert isinstance(urls, tuple)
     if urls[0].startswith("http://"):
         problems += [
-            f"{name} is given but etcd ({urls[0]}) is not https: write https:// or leave {name} out"
+            f"{name} is given but etcd ({urls[0]}) is not https; use an https:// URL, or unset {name}"
             for name in ("etcd_ca_cert", "etcd_cert")
             if found[name] is not None
         ]
     user = found["etcd_user"]
     if isinstance(user, str) and not all(user.partition(":")):
-        problems.append("etcd_user has no password: give user:password, or set ETCDCTL_PASSWORD as well")
+        problems.append("etcd_user has no password; write it as user:password, or set ETCDCTL_PASSWORD")
     return problems

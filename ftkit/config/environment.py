@@ -1,8 +1,8 @@
-"""Read environment variables as their author meant them, and find the ones that ftkit does not know.
+"""Remove stray quotes and whitespace from environment variables, and find unknown `FTKIT_` variables.
 
 A shell removes the quotes in `FTKIT_JOB="llm-7"`, but `docker run --env-file` and `kubectl --from-env-file`
-keep them. An env file that was written on Windows also adds carriage returns and a byte order mark.
-The module is pure: the caller passes the environment.
+keep them. An env file that was written on Windows also adds carriage returns and a byte order mark. The
+module performs no I/O: the caller passes the environment.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ def cleaned(environ: Mapping[str, str]) -> dict[str, str]:
 def unknown_variables(
     environ: Mapping[str, str], settings: Collection[str], own: Collection[str]
 ) -> list[str]:
-    """Return a message for each `FTKIT_` variable that is neither a setting nor one of ftkit's `own`.
+    """Return a warning message for each `FTKIT_` environment variable that ftkit does not know.
 
-    The messages never contain a value, since an unknown variable may hold a password.
+    The known names are `settings` (the variables of settings) and `own` (ftkit's other variables). The
+    messages never contain a value, since an unknown variable may hold a password.
     """
     messages = []
     for name in environ:
@@ -39,7 +40,10 @@ def unknown_variables(
 
 
 def _closest(variable: str, settings: Collection[str]) -> str:
-    """Return the setting that a variable misspells or extends by a word, or an empty string."""
+    """Return the known variable that the user probably meant by `variable`, or "" if there is none.
+
+    A known variable matches if its name is spelled similarly, or if `variable` is that name plus extra words.
+    """
     name, names = variable.removeprefix(PREFIX), [setting.removeprefix(PREFIX) for setting in settings]
     close = difflib.get_close_matches(name, names, n=1, cutoff=0.8)
     close = close or sorted((known for known in names if f"_{known}_" in f"_{name}_"), key=len, reverse=True)

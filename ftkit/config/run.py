@@ -1,7 +1,8 @@
-"""Identify the run that a process belongs to, from the environment variables of its launcher.
+"""Identify the run that a process belongs to, from the environment variables that its launcher has set.
 
-The module is pure: the caller passes the environment. The identity of a run is the same on all its members,
-survives the restart of a member, and differs in the next run of the same job.
+A run is one execution of a job, from launch to completion. All replicas of a run compute the same identity,
+even after a restart. The next run of the same job has a different identity. The module performs no I/O: the
+caller passes the environment.
 """
 
 from __future__ import annotations
@@ -16,10 +17,13 @@ LAUNCH_TIME = "FTKIT_LAUNCH_TIME"
 
 
 def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
-    """Return the run of a process. An explicit `run_id` takes precedence, then the innermost launcher.
+    """Return the identity of the training run that a process with this environment belongs to.
 
-    Several `ftkit launch` commands on different hosts may share one run. They therefore report their start
-    time instead of a name, and a job that finished after that time belongs to their run.
+    The first available source is used: `run_id`, then `ftkit launch`, then Slurm, then torchrun.
+
+    Several `ftkit launch` commands on different hosts may share one run, so `ftkit launch` provides its start
+    time instead of a run name. If the job finished after that start time, the process belongs to the finished
+    run.
     """
     if run_id:
         return Run(id=run_id)
@@ -28,9 +32,10 @@ def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
 
 
 def _slurm(environ: Mapping[str, str]) -> str:
-    """Return a name for the Slurm job that includes its requeue count, since a requeue starts a new run.
+    """Return a run name based on the Slurm job id, or "" outside Slurm.
 
-    The tasks of an array are separate jobs that are requeued individually, so they share the id of the array.
+    The name includes the requeue count, because a requeue starts a new run. The tasks of a job array are
+    requeued individually, so their run name contains only the id of the array.
     """
     if array := environ.get("SLURM_ARRAY_JOB_ID"):
         return f"slurm-{array}"
@@ -39,10 +44,10 @@ def _slurm(environ: Mapping[str, str]) -> str:
 
 
 def _torchrun(environ: Mapping[str, str]) -> str:
-    """Return the `--rdzv-id` that was given to torchrun.
+    """Return a run name based on the `--rdzv-id` that the user gave to torchrun, or "" if there is none.
 
-    Without that flag, torchrun reports "none", or generates a UUID for a single-host group. Other replica
-    groups do not know that UUID, so it is ignored.
+    Without that flag, torchrun reports "none", or generates a UUID for a single-host group. The UUID is
+    ignored, because other replica groups do not know it.
     """
     name = environ.get("TORCHELASTIC_RUN_ID", "")
     if name in ("", "none") or (environ.get("GROUP_WORLD_SIZE") == "1" and _is_random(name)):

@@ -28,7 +28,7 @@ from ftkit.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 LAUNCH_NEWS = "FTKIT_LAUNCH_NEWS"
-"""The variable that names the pipe from which `ftkit launch` reads the status of its groups."""
+"""The environment variable that names the pipe on which replicas report their status to `ftkit launch`."""
 REPLICA_INDEX = "FTKIT_REPLICA_INDEX"
 """The variable in which `ftkit launch` gives each replica group its index, for use by the script."""
 DEBUG = "FTKIT_DEBUG"
@@ -61,7 +61,11 @@ class Field:
 def _setting(
     help: str, read: Reader, default: object = None, *, shown: str = "", also: str = "", secret: bool = False
 ) -> Any:
-    """Declare a setting. A `default` of None means derived or unset, and `shown` describes it in words."""
+    """Declare a setting as a dataclass field.
+
+    A `default` of None means that the setting is either unset by default or computed from other settings.
+    `shown` is the text that describes the default in the help.
+    """
     text = shown or ("none" if default is None else values.write(default))
     kept = {"help": help, "read": read, "default": default, "default_text": text, "secret": secret}
     return dataclasses.field(repr=not secret, metadata={**kept, "also": tuple(also.split())})
@@ -243,9 +247,10 @@ class Settings(DeprecatedSettingsNames):
 
     @classmethod
     def resolve(cls, environ: Mapping[str, str] | None = None, /, **explicit: object) -> Settings:
-        """Resolve all settings, where None means not given.
+        """Build the settings from keyword arguments, environment variables and defaults, in that order.
 
-        Raise one `ConfigError` that lists all problems.
+        An argument that is None counts as omitted. If any settings are invalid, raise a single `ConfigError`
+        that lists all problems.
         """
         environ = cleaned(os.environ if environ is None else environ)
         known = {field.name: field for field in FIELDS}
@@ -279,17 +284,21 @@ class Settings(DeprecatedSettingsNames):
 
     @classmethod
     def from_arguments(cls, arguments: argparse.Namespace, **explicit: object) -> Settings:
-        """Resolve the settings from parsed arguments (see `add_arguments`), which `explicit` overrides."""
+        """Build the settings from command-line flags (see `add_arguments`). Keywords override the flags."""
         given = {f.name: getattr(arguments, f.name) for f in FIELDS if hasattr(arguments, f.name)}
         return cls.resolve(**{**given, **{k: v for k, v in explicit.items() if v is not None}})
 
     def replace(self, **changes: object) -> Settings:
-        """Return a validated copy with some settings changed. Derived settings keep their values."""
+        """Return a validated copy with some settings changed.
+
+        Defaults that were computed from other settings are not recomputed. For example, changing `timeout`
+        does not change `heal_timeout`.
+        """
         kept = {field.name: getattr(self, field.name) for field in FIELDS}
         return type(self).resolve({}, **{**kept, **changes})
 
     def policy(self) -> Policy:
-        """Return the limits for the pure core."""
+        """Return the replica counts and timeouts that the quorum logic in `ftkit.core` needs."""
         return Policy(
             min_replicas=self.min_replicas,
             max_replicas=self.max_replicas,
@@ -303,10 +312,11 @@ class Settings(DeprecatedSettingsNames):
 
     @property
     def planned_replicas(self) -> int:
-        """The planned size of the job according to this process; `Manager.planned_replicas` asks the job.
+        """The number of replicas that the job is planned for, based only on the settings of this process.
 
-        It is `expected_replicas`, limited to the sizes that a quorum can have, or `min_replicas` if
-        `expected_replicas` is not set.
+        The value is `expected_replicas`, clamped between `min_replicas` and `max_replicas`. It is
+        `min_replicas` if `expected_replicas` is not set. For the job-wide value, use
+        `Manager.planned_replicas`.
         """
         expected = max(self.expected_replicas or 0, self.min_replicas)
         return min(expected, self.max_replicas or expected)
@@ -328,7 +338,7 @@ class Settings(DeprecatedSettingsNames):
 
     @property
     def prefix(self) -> str:
-        """The prefix of all keys of the job."""
+        """The prefix of all etcd keys of the job."""
         return f"/ftkit/{self.job}/"
 
 
@@ -361,7 +371,7 @@ def child_environment(**settings: object) -> dict[str, str]:
 
 
 def agent_store() -> bool:
-    """Return whether torchrun's agent already serves a store at `master_addr` and `master_port`."""
+    """Return whether torchrun's agent already hosts a TCPStore at `master_addr` and `master_port`."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE", "").lower() == "true"
 
 
@@ -388,7 +398,10 @@ def is_set(name: str) -> bool:
 
 
 def launch_news() -> tuple[str, str]:
-    """Return the status pipe of `ftkit launch` and its name for this group; both are empty without it."""
+    """Return the path of the pipe for status reports to `ftkit launch`, and the id of this replica.
+
+    Each value is an empty string if its environment variable is not set, as is usual without `ftkit launch`.
+    """
     return os.environ.get(LAUNCH_NEWS, ""), os.environ.get("FTKIT_REPLICA_ID", "")
 
 
@@ -398,7 +411,10 @@ def lightning_seed() -> int:
 
 
 def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, str]) -> tuple[object, str]:
-    """Return the raw value of a setting and its origin. An empty variable counts as not set."""
+    """Return the unparsed value of a setting, and the name of the argument or variable that gave it.
+
+    An empty variable counts as not set. If the setting is not given at all, return (None, "").
+    """
     given = explicit.get(field.name)
     if given is not None:
         return values.plain(given) if isinstance(given, str) and not field.secret else given, field.name

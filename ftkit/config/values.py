@@ -59,7 +59,10 @@ def unquote(text: str) -> str:
 
 
 def plain(text: str) -> str:
-    """Remove all enclosing quotes and padding, so that a value is the same however often it is passed on."""
+    """Repeatedly strip enclosing quotes and whitespace from a text, until none are left.
+
+    Stripping the result again changes nothing, so a child process that inherits the value sees the same text.
+    """
     while (inner := unquote(text)) != text:
         text = inner
     return text
@@ -80,7 +83,7 @@ def read_secret(raw: object) -> str:
     """Read a secret that is valid in an HTTP header: printable ASCII without leading or trailing spaces."""
     text = read_text(raw)
     if not text.isascii() or text != text.strip():
-        raise ValueError("must be printable ASCII without space at either end")
+        raise ValueError("must be printable ASCII without leading or trailing spaces")
     return text
 
 
@@ -169,7 +172,10 @@ def whole_seconds(least: int) -> Reader:
 
 
 def seconds(above: float | None = None, *, or_off: bool = False) -> Reader:
-    """Return a reader of durations in seconds, which must exceed `above`. `or_off` also allows None."""
+    """Return a parser for a duration in seconds. If `above` is given, the duration must be greater.
+
+    With `or_off`, the parser also accepts words such as "off", and returns None for them.
+    """
 
     def read(raw: object) -> float | None:
         if or_off and isinstance(raw, str) and raw.lower() in OFF:
@@ -183,10 +189,10 @@ def seconds(above: float | None = None, *, or_off: bool = False) -> Reader:
 
 
 def read_endpoints(raw: object) -> tuple[str, ...]:
-    """Read a comma-separated list of etcd client URLs, in which the scheme is optional, or `embedded`."""
+    """Parse either the word `embedded` or a comma-separated list of etcd URLs (the scheme is optional)."""
     parts = raw.split(",") if isinstance(raw, str) else raw
     if not isinstance(parts, (list, tuple)) or not all(isinstance(part, str) for part in parts):
-        raise ValueError("must be a comma list of URLs")
+        raise ValueError("must be a comma-separated list of URLs")
     if any("@" in part for part in parts):  # This comes first, because a password may contain a comma.
         raise ValueError("must not contain a user or password; give them as etcd_user")
     texts = [plain(part) for part in parts if plain(part)]
@@ -210,7 +216,7 @@ def with_scheme(endpoints: Iterable[str], *, secure: bool) -> tuple[str, ...]:
 
 
 def add_password(user: str | None, password: str | None) -> str | None:
-    """Append a password that was given in a separate variable."""
+    """Return `user:password` if `user` has no password yet and one is given. Otherwise return `user`."""
     return f"{user}:{password}" if user is not None and ":" not in user and password else user
 
 
@@ -252,11 +258,11 @@ def unknown(name: str, known: Iterable[str]) -> str:
 
 
 def own_address(endpoints: Iterable[str]) -> str:
-    """Return the address on which a member should listen, exposing it no further than etcd requires.
+    """Return the default listen address: loopback if etcd is on this host, or else a network address.
 
-    The result is the loopback address if all endpoints are local. Otherwise it is the address of the
-    interface that leads to the first endpoint that resolves. Connecting a UDP socket only consults the
-    routing table, and sends no packet.
+    The network address belongs to the interface that routes to the first etcd endpoint whose name resolves.
+    The interface is found by connecting a UDP socket, which only consults the routing table and sends no
+    packet.
     """
     hosts = [(urlsplit(text).hostname or "", urlsplit(text).port or DEFAULT_PORT) for text in endpoints]
     if all(is_loopback(host) for host, _ in hosts):  # this includes an embedded etcd
@@ -265,12 +271,15 @@ def own_address(endpoints: Iterable[str]) -> str:
         address = _local_address(host, port)
         if address is not None and not is_loopback(address):
             return address
-    logger.warning("no network interface leads to etcd (%s); listening on 127.0.0.1", ", ".join(endpoints))
+    logger.warning(
+        "no network interface has a route to etcd (%s), so this process listens only on 127.0.0.1",
+        ", ".join(endpoints),
+    )
     return "127.0.0.1"
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a host name or address refers only to this host. An empty name does."""
+    """Return whether a host name or address is a loopback address. An empty name counts as loopback."""
     if host in ("", "localhost") or host.endswith(".localhost"):
         return True
     try:

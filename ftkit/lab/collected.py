@@ -26,7 +26,7 @@ _TYPE = re.compile(rb'"type"\s*:\s*"(?:%s)"' % "|".join(sorted(TOLD | HARM)).enc
 
 
 def collect(paths: Iterable[Path]) -> list[Line]:
-    """Return the journal lines in these files and folders, with the lines of each process together."""
+    """Return the journal lines found in these files and folders, grouped by the process that wrote them."""
     seen: set[bytes] = set()
     others: list[Line] = []
     sequences: list[list[list[Line]]] = []
@@ -52,7 +52,10 @@ def collect(paths: Iterable[Path]) -> list[Line]:
 
 
 def _files(paths: Iterable[Path]) -> Iterator[tuple[Path, str]]:
-    """Yield each regular file with its name in reports. Files named `*.jsonl` come before their copies."""
+    """Yield (path, name to show in reports) for each regular file in the given files and folders.
+
+    `*.jsonl` files come first, so that a line is attributed to its journal and not to a copy in another log.
+    """
     found: list[tuple[Path, str]] = []
     for root in paths:
         if not root.is_dir():
@@ -71,9 +74,10 @@ def _files(paths: Iterable[Path]) -> Iterator[tuple[Path, str]]:
 
 
 def _journal_texts(path: Path, name: str) -> tuple[list[bytes], bool]:
-    """Return the JSON of each line of a file, and whether the file is a journal rather than mixed output.
+    """Return the JSON text of each line of a file, and whether the file contains only journal lines.
 
-    A line of other output is returned empty, so that the line numbers stay right.
+    If the file is mixed program output, each line without a journal entry is returned as empty bytes, which
+    preserves the line numbers.
     """
     texts = list(_raw_lines(path))
     parts = [_journal_part(text) for text in texts]
@@ -97,7 +101,7 @@ def _raw_lines(path: Path) -> Iterator[bytes]:
 
 
 def _journal_part(text: bytes) -> bytes:
-    """Return the journal entry in a line of output without its prefix, or nothing if the line has none."""
+    """Extract the JSON journal entry from a line of program output, or return b"" if there is none."""
     if b"monotonic" not in text:
         return b""
     if text.startswith(b'{"log":'):  # Docker's json-file driver stores each line in a JSON string.
@@ -111,7 +115,10 @@ def _journal_part(text: bytes) -> bytes:
 
 
 def _lives(lines: Iterable[Line]) -> list[list[Line]]:
-    """Group the lines of one file by process. Containers reuse pids, so a `start` line begins a new one."""
+    """Group the journal lines of one file by the process that wrote them.
+
+    Containers reuse pids, so a `start` line always begins a new process, even if its pid was seen before.
+    """
     lives: list[list[Line]] = []
     current: dict[tuple[str, int, int], list[Line]] = {}
     for line in lines:
@@ -124,9 +131,10 @@ def _lives(lines: Iterable[Line]) -> list[list[Line]]:
 
 
 def _beginning(life: list[Line]) -> tuple[int, int, bool]:
-    """Return the place of a process's lines in the job's history, without using a clock.
+    """Return a sort key that orders processes by the quorum id and step of their first commit.
 
-    The rest of a rotated log has no `start` line, and follows the part that has one.
+    The key uses no clock. If log rotation has split the lines of a process and the keys tie, the part with
+    the `start` line sorts first.
     """
     first = next((line for line in life if line.committed), life[-1])
     return first.state.epoch, first.state.step, life[0].type != "start"

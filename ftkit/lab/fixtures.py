@@ -39,9 +39,10 @@ class LaunchedJob:
     """The job name to pass as `--job` to `ftkit drain` and the other commands."""
 
     def wait(self, condition: Callable[[Roster], bool], what: str, timeout_s: float = 60.0) -> Roster:
-        """Wait until the job's roster meets a condition and return it, undoing expired faults meanwhile.
+        """Wait until `condition` is true for the job's current membership (a `Roster`), and return that.
 
-        If the condition is not met, an AssertionError with the end of the job's output is raised.
+        While waiting, undo the faults whose duration has elapsed. On a timeout, or if the launcher exits,
+        raise an AssertionError that includes the last lines of the job's output.
         """
         deadline = time.monotonic() + timeout_s
         while not condition(roster := self.live.look()):
@@ -61,7 +62,10 @@ class LaunchedJob:
         return roster.epoch.id
 
     def strike(self, kind: str, replica_id: str = "", *, lasting: float = 0.0) -> str:
-        """Inject a fault of `ftkit chaos` into a group immediately, and return a description of it."""
+        """Inject a fault into a replica group now, and return a description of the fault.
+
+        `kind` is one of the fault kinds that `ftkit chaos` accepts.
+        """
         names = [target.replica_id for target in self.live.look().targets]
         victim = names.index(replica_id) if replica_id else -1
         return self.live.strike(Fault(at=0.0, kind=kind, victim=victim, lasting=lasting))

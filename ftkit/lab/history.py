@@ -17,7 +17,7 @@ from ftkit.lab.journal import HARM, TORN, UNREADABLE, Line
 
 @dataclass(slots=True, eq=False)
 class Life:
-    """One process of one rank of a replica group."""
+    """The journal lines of one trainer process, from start to exit. A restarted rank gets a new `Life`."""
 
     replica: str
     rank: int
@@ -42,10 +42,11 @@ class Life:
 
     @property
     def checkpoint(self) -> Version | None:
-        """The version of the checkpoint that this process resumed from, or None.
+        """The state version (quorum id and step) of the checkpoint that this process loaded, or None.
 
-        If the `start` line has no version, the process is assumed to have started with the state before its
-        first committed step, unless it received that state from other replicas.
+        The version normally comes from the `start` line of the journal. If that line has no version, the
+        checkpoint is assumed to be from the step before the first commit of this process. That assumption is
+        not made if the process received its state from other replicas.
         """
         if self.lines[0].version:
             return self.lines[0].state if self.lines[0].state.step > 0 else None
@@ -70,7 +71,7 @@ class History:
         self.over = False
         """Whether the program that ran the job has logged that all processes have exited."""
         self.trains_locally = False
-        """Whether each committed step is a round of local training, with inner steps in between."""
+        """Whether the job uses LocalSGD or DiLoCo, where a committed step is one synchronization round."""
         self.num_lines = 0
         self.files: set[str] = set()
         self._of: dict[tuple[str, int], list[Life]] = {}
@@ -138,7 +139,11 @@ class History:
         return max(self._last.values(), key=lambda line: (line.epoch, line.step), default=None)
 
     def together(self, replicas: Iterable[str], after_quorum: int = 0) -> bool:
-        """Return True if exactly these replicas have all committed in one quorum after `after_quorum`."""
+        """Return whether the given replicas, and no others, are training together.
+
+        This is the case if the latest commits of all their ranks belong to one quorum that consists of
+        exactly these replicas and has an id above `after_quorum`.
+        """
         names = tuple(sorted(replicas))
         last = [step for name in names for step in self.last_commits(name)]
         quorums = {step.epoch if step is not None and step.members == names else 0 for step in last}
@@ -152,11 +157,11 @@ class History:
     # -- lineage ---- -----------------------------------------------------------------------------------
 
     def lineage(self) -> list[Line]:
-        """Return the committed steps that the final state descends from, with one line per step number.
+        """Return the committed steps that contributed to the final model, with one line per step number.
 
-        A quorum continues from the state that survived. Anything that earlier quorums committed beyond that
-        state was lost with the replicas that held it: one step, if they died before the others learned of the
-        commit, or many steps, if the job resumed from a checkpoint.
+        Committed steps are left out if their result was lost, so that a later quorum had to repeat them. One
+        step is lost if the only replicas that knew of its commit died. Many steps are lost if the job resumed
+        from a checkpoint.
         """
         found: list[Line] = []
         for line in sorted(self.commits_of_all, key=lambda line: (line.epoch, line.step)):

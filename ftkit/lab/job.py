@@ -1,7 +1,8 @@
-"""Run a private job on this host: an etcd, replica groups under `ftkit launch`, and their journals.
+"""Run a test job on this host, with its own etcd server and replica groups started by `ftkit launch`.
 
-The demo, the chaos runs and the recovery benchmarks build on this module. It can inject faults into its
-trainers; the caller decides which group to target and when.
+The demo, the chaos runs and the recovery benchmarks build on this module. The module follows the trainers'
+journals (JSON logs) and can inject faults into the trainers. The caller decides which group to target and
+when.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 JOB = "lab"
 FRESH_S = 2.0
-"""The number of seconds within which a group must have committed a step to count as healthy."""
+"""A replica group counts as healthy only if it has committed a step within this many seconds."""
 END_S = 40.0
 PATIENCE_S = 90.0
 """The number of seconds that a group may take to start, join and train, allowing for a busy host."""
@@ -55,7 +56,7 @@ def find_script() -> Path:
 
 
 def environment(settings: Mapping[str, object]) -> dict[str, str]:
-    """Return this process's environment with the user's ftkit and etcdctl settings replaced by these."""
+    """Return a copy of the environment, with `FTKIT_*` and `ETCDCTL_*` variables replaced by `settings`."""
     clean = {k: v for k, v in child_environment().items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
     return {**clean, **as_variables(settings)}
 
@@ -88,7 +89,7 @@ class Launch:
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Stop the launcher, with SIGKILL as a last resort; its process reaper then cleans up."""
+        """Stop the launcher with SIGTERM, or with SIGKILL if necessary. Its children are ended either way."""
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
             if self._process.poll() is not None:
                 break
@@ -130,7 +131,10 @@ class Setup:
     script: tuple[object, ...]
     """The Python file and arguments that each rank runs. The script must append to a journal of the job."""
     takes_orders: bool = True
-    """Whether faults can be injected inside a step. If not, a broken script fails before torch is loaded."""
+    """Whether to run the script under `ftkit.lab.faults.inside`, which injects faults within a step.
+
+    If False, the script runs directly, so a broken script can fail early, before torch is imported.
+    """
     groups: int = 3
     ranks: int | tuple[int, ...] = 1
     """The number of ranks of every replica group, or a tuple with one number per group."""
@@ -147,9 +151,10 @@ class Setup:
 
 
 class LocalJob:
-    """An etcd, replica groups and their journals, and a context manager that stops all processes.
+    """A test job on this host, consisting of an etcd, replica groups and their journals (JSON logs).
 
-    Each group has its own launcher, as it would on its own host.
+    Use the job as a context manager, which stops all processes on exit. Each group has its own launcher, as
+    it would on a separate host.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -161,11 +166,14 @@ class LocalJob:
             folder.mkdir(parents=True, exist_ok=True)
         self.orders = Orders(setup.folder / "orders")
         self.waiting: set[str] = set()
-        """The groups that have a pending fault order (see `ftkit.lab.faults.orders`)."""
+        """The groups for which a fault was requested but not injected yet (see `faults.orders`)."""
         self.history = History()
         self.lasting = Lasting()
         self.trouble = ""
-        """A failure other than a violated guarantee, such as a group that exited or did not rejoin."""
+        """A description of why the run failed (for example, a group never rejoined), or "".
+
+        Violations of ftkit's guarantees are not recorded here; the history checker finds those.
+        """
         self.etcd = Servers(setup.folder / "etcd", JOB, num=setup.etcd_servers, auth=setup.etcd_auth)
         self._tail = Tail(self.journal)
         self._faults = self.journal / "chaos.jsonl"
@@ -240,7 +248,11 @@ class LocalJob:
         return not busy and self.history.together(self.names) and self.fit() == set(self.names)
 
     def fit(self) -> set[str]:
-        """Return the groups that have committed recently, and since the last fault that affected them."""
+        """Return the names of the healthy replica groups.
+
+        A group is healthy if each of its ranks has committed a step within the last `FRESH_S` seconds, and
+        after the most recent fault that affected the group.
+        """
         found, fresh = set(), max(self.lasting.over_at, time.monotonic() - FRESH_S)
         for name in self.names:
             since = max([fresh, *(f.monotonic for f in self.history.faults if f.replica in (name, ""))])

@@ -1,7 +1,8 @@
-"""Write, read and follow the journals of a run: JSON lines, in one file per rank and one for faults.
+"""Write, read and tail journals, which are the JSON Lines logs from which a run is verified.
 
-This module checks nothing. `scripts/train_lm.py` shows what a trainer logs. Unknown fields and line types are
-ignored. A trainer may be killed while it writes a line, so such a torn line is distinguished from corruption.
+There is one journal file per rank, and one for injected faults. `scripts/train_lm.py` shows what a trainer
+logs. This module only parses the files, and ignores unknown fields and line types. A line that is incomplete
+because its writer was killed is marked as "torn", to distinguish it from a corrupt line.
 """
 
 from __future__ import annotations
@@ -57,9 +58,9 @@ class Line(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
     learnt: float = 0.0
-    """With local training, the number of inner steps that the local model contains."""
+    """With LocalSGD or DiLoCo, the number of inner steps that the replica's own model reflects."""
     shared: float = 0.0
-    """With local training, the number of inner steps that the global parameters contain."""
+    """With LocalSGD or DiLoCo, the number of inner steps that the global (averaged) parameters reflect."""
     training: int = 0
     """The number of samples in the training set."""
     error: str = ""
@@ -72,7 +73,11 @@ class Line(msgspec.Struct, kw_only=True):
 
     @property
     def state(self) -> Version:
-        """The version of a committed step, hash or `end` line. An invalid state has a negative quorum id."""
+        """The version (quorum id and step) of the training state that this line refers to.
+
+        It is meaningful for committed `step` lines, `hash` lines and `end` lines. A negative quorum id marks
+        an invalid state.
+        """
         if not self.version:
             return Version(self.epoch, self.step)
         quorum, _, step = self.version.rpartition("-")
@@ -84,7 +89,7 @@ TOLD = frozenset({"start", "draw", "inner", "step", "event", "hash", "eval", "en
 HARM = frozenset({"fault", "over"})
 """The types of the lines that a fault injector writes: a fault, and the end of the job."""
 TORN, UNREADABLE = "torn", "unreadable"
-"""The types of unparsable lines: truncated because the writer died, or corrupt."""
+"""The types given to unparsable lines: `TORN` if the writer died mid-line, `UNREADABLE` if corrupt."""
 
 
 def _decode(text: bytes) -> Line:
@@ -129,7 +134,11 @@ class Reader:
         return found
 
     def _forgive(self) -> None:
-        """Mark an unparsable last line as torn, because its writer was restarted or the run has ended."""
+        """If the last line could not be parsed, mark it as truncated (`TORN`) instead of corrupt.
+
+        This is called when the writer has restarted or the run has ended, since the writer may have died
+        mid-line.
+        """
         if self._last.type == UNREADABLE:
             self._last.type = TORN
 
@@ -160,7 +169,10 @@ class Tail:
 
 
 def write(file: Path | None, type: str, **content: object) -> None:
-    """Append a line to a journal, if one is given, in a single write so that a kill cannot truncate it."""
+    """Append a JSON line to the journal `file`. Do nothing if `file` is None.
+
+    The line is written with a single system call, so that killing the process does not truncate the line.
+    """
     line = {"type": type, "monotonic": time.monotonic(), **content}
     if file is not None:
         with file.open("ab", buffering=0) as journal:

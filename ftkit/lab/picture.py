@@ -19,7 +19,7 @@ from ftkit.lab.journal import Line
 
 WIDTH, LEFT, RIGHT = 880, 84, 868
 PACE, LOSS, LANE = (48, 150), (170, 260), 24
-"""The vertical ranges of the two curves, and the height of each replica's lane below them."""
+"""The (top, bottom) pixels of the throughput plot and of the loss plot, and the height of a replica's row."""
 FLOOR = LOSS[1] + 10
 COLUMN_S = 0.5
 MAX_LABELS = 4
@@ -70,7 +70,7 @@ def presence(steps: Sequence[Line], replica: str) -> list[tuple[float, float]]:
 
 
 def losses(history: History) -> list[tuple[float, float]]:
-    """Return the commit time of each step in the lineage, with the mean loss over its replicas."""
+    """Return (commit time, mean loss over replicas) for each step that contributed to the final model."""
     logged: dict[tuple[int, int], list[float]] = {}
     for replica in history.replicas:
         for step in history.commits(replica):
@@ -85,16 +85,20 @@ def evals(history: History) -> list[Line]:
 
 
 def num_steps(line: Line) -> int:
-    """Return the number of steps per replica up to a line. With local training, count the inner steps."""
+    """Return how many steps each replica had trained when this journal line was written.
+
+    With LocalSGD or DiLoCo, the result counts inner steps, not synchronization rounds.
+    """
     return round(line.shared) or line.step
 
 
 def as_svg(
     history: History, marks: Sequence[Mark], colours: Colours, beside: Sequence[tuple[int, float]] = ()
 ) -> str:
-    """Return the chart, starting when all replicas trained together, or "" if there are too few steps.
+    """Return an SVG chart of the run, or "" if there are too few steps to draw.
 
-    `beside` holds the (step, held-out loss) pairs of a plain data parallel baseline.
+    The time axis starts when all replicas first trained together. `beside` holds the (step, held-out loss)
+    pairs of a plain data parallel baseline, which are drawn for comparison.
     """
     lineage = sorted(history.lineage(), key=lambda line: line.monotonic)
     together = max((len(line.members) for line in lineage), default=0)
@@ -150,7 +154,7 @@ def _pace(times: Sequence[float], num: int, colour: str, history: History) -> li
 def _loss(
     history: History, beside: Sequence[tuple[int, float]], x: Callable[[float], float], colours: Colours
 ) -> list[str]:
-    """Draw the training loss as a line, the held-out loss as dots, and the baseline's as crosses."""
+    """Draw the training loss as a line, and held-out losses as dots (this run) and crosses (baseline)."""
     logged = sorted((at, loss) for at, loss in losses(history) if math.isfinite(loss))
     if not logged:
         return []

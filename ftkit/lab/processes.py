@@ -59,7 +59,7 @@ def _texts(pid: int, name: str) -> list[str]:
 
 
 def is_trainer(pid: int, replica_id: str) -> bool:
-    """Return True if the environment of a process has this replica id."""
+    """Return whether the process `pid` was started with `FTKIT_REPLICA_ID` set to `replica_id`."""
     return variables_of(pid).get("FTKIT_REPLICA_ID") == replica_id
 
 
@@ -75,9 +75,10 @@ class Victim:
     """A function that verifies that `pid` still belongs to this replica group."""
 
     def strike(self, kind: str, chance: float = 0.0) -> Undo | None:
-        """Send the signal of a fault kind to its targets. Return a function that undoes it, or None.
+        """Inject a signal-based fault, such as a kill or a freeze, into this replica group.
 
-        If the fault targets one of several ranks, `chance` (from 0 to below 1) selects the rank.
+        After SIGSTOP, return a function that resumes the processes. Otherwise return None. If the fault
+        targets only one of several ranks, `chance` (at least 0 and less than 1) selects the rank.
         """
         number, whom = TABLE[kind].act, TABLE[kind].whom
         assert isinstance(number, signal.Signals), "this kind of fault must be a signal"

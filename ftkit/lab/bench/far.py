@@ -1,9 +1,10 @@
-"""`ftkit bench local --link 100mbit --delay 50ms`: compare local training with DDP on a slow link.
+"""`ftkit bench local --link 100mbit --delay 50ms`: compare DiLoCo with DDP on a slow network link.
 
-Each group runs on its own simulated host (a network namespace), and all traffic between hosts uses the slow
-link: averages, gradients, votes and etcd requests. Both methods use the same model of ten million parameters,
-the same batches and the same optimizer. The loss of data parallel training after a given number of tokens
-does not depend on the link, so a single process computes it from the samples of all groups.
+Each replica group runs on its own simulated host (a network namespace). All traffic between hosts uses the
+slow link: parameter averages, gradients, commit votes and etcd requests. Both methods use the same model of
+ten million parameters, the same batches and the same optimizer. The loss that DDP reaches after a given
+number of tokens does not depend on the link, so a single process computes that loss from the samples of all
+groups.
 """
 
 from __future__ import annotations
@@ -29,11 +30,15 @@ DDP_STEPS = 10
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Train locally for `steps` steps per group, and data parallel just long enough to measure its speed."""
+    """Train with DiLoCo for `args.steps` steps per group, and compare speed and loss with DDP.
+
+    DDP runs over the slow link for only a few steps, which is enough to measure its speed.
+    """
     groups, steps = args.groups, args.steps
     if not 2 <= args.sync_every <= steps:
         raise ConfigError(
-            f"--steps {steps}: must be at least --sync-every {args.sync_every}, itself at least 2"
+            f"--steps {steps}: must be at least --sync-every {args.sync_every}, "
+            "and --sync-every must be at least 2"
         )
     why_not = missing()
     if why_not:
@@ -79,7 +84,10 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _evals(history: History) -> list[tuple[int, float]]:
-    """Return (steps per group, held-out loss) pairs, except for the first round, which assigns samples."""
+    """Return (steps per group, held-out loss) for each logged evaluation.
+
+    Evaluations of the first synchronization round are left out, because that round only assigns samples.
+    """
     lines = [line for name in history.replicas for line in history.lines(name, "eval")]
     return [(round(line.shared), line.loss) for line in lines if line.shared]
 
@@ -87,7 +95,10 @@ def _evals(history: History) -> list[tuple[int, float]]:
 def _train(
     args: Namespace, folder: Path, words: Sequence[object], until: Callable[[History], object], limit_s: float
 ) -> tuple[LocalJob, float]:
-    """Train over the link until `until` holds. Return the job and a group's median seconds per step."""
+    """Train over the simulated slow link until `until(history)` is true.
+
+    Return the finished job, and the median seconds per step of its first replica group.
+    """
     setup = Setup(
         folder=folder,
         script=(find_script(), "--steps", 10_000_000, "--log-jsonl", folder / "journal", *words),

@@ -65,7 +65,10 @@ def compare(plain: str, pairs_ms: Sequence[tuple[float, float]]) -> Row:
 
 
 def as_text(result: Row) -> str:
-    """Format results as text, with lists of rows as tables. The `each` rows are only for JSON output."""
+    """Format benchmark results as text, showing each list of dicts as a table.
+
+    The per-trial rows under the key "each" are omitted; they appear only in the JSON output.
+    """
     lines: list[str] = []
     for name, value in result.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
@@ -90,7 +93,7 @@ def etcd_requests(url: str) -> Counter[str]:
 
 
 def bytes_sent() -> int:
-    """Return the bytes that this process has sent over its open TCP connections, as the kernel counts."""
+    """Return the total bytes sent over the open TCP connections of this process, from `TCP_INFO`."""
     total = 0
     for descriptor in {found.inode: found for found in open_sockets()}.values():
         connection = borrow(descriptor)

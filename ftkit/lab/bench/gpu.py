@@ -29,7 +29,10 @@ NO_GPU = "torch sees no GPU, so there is nothing to measure; `--device cpu` runs
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run the benchmark for one entry of `RANKS` or for all. A failure is reported in its row's `error`."""
+    """Run the benchmark for the parallelism in `args.model` (DDP or HSDP), or by default for both.
+
+    The result has one row per parallelism. If a run fails, its row has the message under the key "error".
+    """
     device, groups, steps = args.device, args.groups, args.steps
     if groups > 4 or steps < 2:
         raise ConfigError("ftkit bench gpu takes 2 to 4 --groups, and at least 2 --steps")

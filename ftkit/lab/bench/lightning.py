@@ -12,7 +12,10 @@ from ftkit.lab.bench.steady import run_workers
 
 
 def measure(args: Namespace, _: Progress) -> Row:
-    """Run the benchmark. Times are medians in milliseconds over `pairs` pairs of fits and all replicas."""
+    """Fit `args.pairs` times with each strategy, and return the median step times in milliseconds.
+
+    The medians are taken over all fits and all replicas.
+    """
     limit_s = 60 + args.pairs * (20 + args.steps * args.groups * 0.02)
     flags = chosen(args, "steps", "pairs")
     results = run_workers("ftkit.lab.bench.lightning_worker", args.groups, limit_s, **flags)

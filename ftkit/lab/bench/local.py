@@ -1,9 +1,11 @@
 """`ftkit bench local`: measure the cost of local training (DiLoCo), without faults and after a kill.
 
-With `--speeds`, it measures how much slow groups delay a fast one. With `--link`, it measures the cost of a
-slow network (see `far`). One group trains alone first, and then all groups train together. The groups are
-then killed in turn, between two rounds and during a round. Byte counts are the kernel's count of what a
-trainer sent over its TCP connections, including its votes.
+One replica group trains alone first, and then all groups train together. The groups are then killed one at a
+time, both between synchronization rounds and during a round. Byte counts come from the kernel and cover
+everything that a trainer sent over TCP, including its commit votes.
+
+With `--speeds`, the benchmark measures how much slow groups delay a fast group. With `--link`, it measures
+the cost of a slow network (see the module `far`).
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
 from ftkit.lab.journal import Line
 
 PARAMETERS = 4 * (1024 * 1024 + 1024)
-"""The number of parameters (16.8 MB), as in the model with which `local_worker` measures DDP's traffic."""
+"""The model size in parameters (16.8 MB). `local_worker` measures DDP's traffic at the same size."""
 ROUNDS = 4
 """The number of rounds over which the time per inner step is averaged."""
 Cost = tuple[float, float]
@@ -33,7 +35,10 @@ Cost = tuple[float, float]
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run the benchmark, with `trials` kills between two rounds and `trials` kills during a round."""
+    """Run the DiLoCo benchmark and return its results.
+
+    Groups are killed `args.trials` times between synchronization rounds, and equally often during a round.
+    """
     if args.link:
         return far.measure(args, progress)
     if args.sync_every < 10:  # Otherwise a kill between two rounds would affect the next round.
@@ -94,7 +99,7 @@ def _measure_speeds(args: Namespace, progress: Progress) -> Row:
 
 
 class LocalTraining(LocalJob):
-    """A job whose groups train locally, with methods that find its rounds in the journals."""
+    """A test job that trains with DiLoCo, with methods to time its synchronization rounds."""
 
     def __init__(self, name: str, args: Namespace) -> None:
         """Prepare the job without starting it. With `speeds`, the groups do not wait for each other."""
@@ -118,7 +123,10 @@ class LocalTraining(LocalJob):
         super().__init__(setup)
 
     def rounds(self, name: str, since: float, members: int) -> list[Line]:
-        """Return the inner steps at which a group completed a round in a quorum of `members` groups."""
+        """Return the journal lines at which the group `name` completed a synchronization round.
+
+        Only rounds after the time `since`, in a quorum of exactly `members` groups, are included.
+        """
         return [
             step
             for before, step in pairwise(self.history.commits(name))
@@ -135,7 +143,10 @@ class LocalTraining(LocalJob):
         )
 
     def alone_and_together(self, first: str, progress: Progress) -> tuple[Cost, list[Cost]]:
-        """Start one group, then the rest. Return its cost per inner step alone, and then every group's."""
+        """Measure the cost per inner step with only the group `first` running, and then with all groups.
+
+        Return the cost for `first` alone, and a list with the cost for each group when all train together.
+        """
         self.start_etcd()
         self.launch(first, self.etcd.urls)
         [alone] = self.costs_of_step([first])
@@ -148,7 +159,7 @@ class LocalTraining(LocalJob):
         return alone, costs
 
     def costs_of_step(self, names: Sequence[str]) -> list[Cost]:
-        """Return the seconds and bytes per inner step of each group, including its share of a round.
+        """Return each group's seconds and bytes per inner step, with synchronization amortized.
 
         `names` must list all groups that are currently training.
         """
@@ -179,9 +190,10 @@ class LocalTraining(LocalJob):
         }
 
     def _lost(self, name: str, killed_at: float) -> float:
-        """Return how many of a survivor's inner steps are missing from its model after the next round.
+        """Return how many inner steps the surviving group `name` lost because a peer was killed.
 
-        A round moves each survivor towards the others, so only the sum over all survivors is exact.
+        The loss is measured after the first synchronization round that follows the kill. Averaging moves
+        progress between the survivors, so only the sum of this value over all survivors is exact.
         """
         merged = self.rounds(name, killed_at, len(self.names) - 1)[0]
         steps = [step for step in self.history.commits(name) if step.monotonic <= merged.monotonic]

@@ -22,7 +22,10 @@ from ftkit.lab.oracle.survivors import pauses
 
 TRAINER = Path(__file__).with_name("trainer.py")
 MODEL = {"device": "cpu", "backend": "gloo", "width": 64, "model_mib": 0}
-"""A model of a few kB, so that the failure dominates the time. The rest of the state is only transferred."""
+"""The settings of a tiny model (a few kB), so that recovery and not computation dominates the time.
+
+The state that `--state-mib` adds is transferred during a heal, but is not trained.
+"""
 FAULTS = {
     "kill": "kill",
     "backward": "kill-in-backward",
@@ -30,14 +33,15 @@ FAULTS = {
     "stop": "freeze-trainer",
     "leave": "drain",
 }
-"""The fault kind for each `--failure`. A hang of the training thread has no kind, and uses an order."""
+"""The fault kind that implements each value of `--failure`. `trial` handles "hang" separately."""
 FOR_GOOD_S = 1e6
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run the trials one after another on a single job. Times are in seconds or milliseconds, as named.
+    """Inject `args.trials` failures into one job, one at a time, and return the recovery times.
 
-    With `sync_every`, the job trains locally, and pauses are measured between inner steps.
+    The suffix of each result key (`_s` or `_ms`) gives its unit. With `args.sync_every`, the job trains with
+    DiLoCo, and pauses are measured between inner steps.
     """
     ranks = args.nproc_per_group
     if ranks > 1 and args.sync_every:

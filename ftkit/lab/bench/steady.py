@@ -1,6 +1,7 @@
-"""`ftkit bench steady`: measure the overhead per step over plain DDP when nothing fails.
+"""`ftkit bench steady`: measure ftkit's overhead per step, compared with plain DDP, when nothing fails.
 
-Both jobs run at the same time and alternate in blocks of steps, so that background load affects both equally.
+An ftkit job and a plain DDP job are started together and take turns running a block of steps, so that
+background load affects both jobs equally.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ def run_workers(module: str, groups: int, limit_s: float, ranks: int = 1, /, **f
 
 
 def measure(args: Namespace, _: Progress) -> Row:
-    """Run the benchmark. Times are medians in milliseconds over `pairs` pairs of blocks and all ranks.
+    """Run `args.pairs` blocks of steps with and without ftkit, and compare the step times.
 
-    If a group has several ranks, they shard the model, and the baseline is torch's own HSDP over all ranks.
+    Times are in milliseconds, and are medians over all blocks and ranks. If a replica group has several
+    ranks, the model is sharded over them, and the baseline is torch's HSDP over the ranks of all groups.
     """
     groups, ranks, pairs = args.groups, args.nproc_per_group, args.pairs
     model = args.model or ("tiny" if ranks == 1 else "medium")

@@ -1,6 +1,7 @@
 """One rank of `ftkit bench steady`, which trains a model with ftkit or with torch's own DDP or HSDP.
 
-Both jobs run at the same time and alternate in blocks of steps, so that background load affects both equally.
+The ftkit job and the plain torch job take turns running a block of steps, so that background load affects
+both jobs equally.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ LOOK_S = 0.05
 
 
 def main() -> None:
-    """Write each block's median step time, and etcd's request counts after each block, to a file."""
+    """Train in blocks of steps, and write the measurements to a JSON file.
+
+    The file holds the median step time of each block, and etcd's request counts after each block.
+    """
     args = read_flags()
     out, number = Path(args.out), 0
     torch.set_num_threads(1)

@@ -26,7 +26,10 @@ WARM_UP = 10
 
 
 def open_journal(folder: str, manager: ftkit.Manager) -> Callable[..., None]:
-    """Log the time at which this process started, before torch loaded. Return a function that logs a line."""
+    """Write the `start` line of this replica's journal, and return a function that appends lines.
+
+    The `start` line carries the creation time of the process, so that timings include importing torch.
+    """
     path = Path(folder, f"{manager.replica_id}.0.jsonl")
     ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
@@ -68,7 +71,10 @@ def place(device: str, number: int, total: int) -> torch.device:
 
 
 def wrap(model: Net, groups: int, ranks: int, manager: ftkit.Manager | None = None) -> nn.Module:
-    """Replicate a model and shard it within each group, with ftkit or, without a manager, plain torch."""
+    """Wrap a model for data parallel training: DDP if `ranks` is 1, and HSDP otherwise.
+
+    Use ftkit's implementation if a `manager` is given, and plain torch otherwise.
+    """
     if manager is not None:
         if ranks == 1:
             return ftkit.DistributedDataParallel(manager, model)
@@ -154,10 +160,11 @@ def train_with_ftkit(args: Any) -> None:
 
 
 def train_locally(args: Any) -> None:
-    """Train locally forever, with periodic rounds of averaging.
+    """Train with DiLoCo until the process is stopped.
 
-    A buffer counts the inner steps. Each round averages and merges it like the parameters, but without an
-    outer optimizer, so the buffer shows whether a completed step is still reflected in the model.
+    The model has a buffer that counts the inner steps. Each synchronization round averages the buffer like
+    the parameters, but without an outer optimizer. The buffer therefore shows whether any completed step was
+    lost.
     """
     model = nn.ParameterList([nn.Parameter(torch.ones(int(args.state_mib * 2**17)))])
     learnt = torch.zeros(1)

@@ -1,6 +1,7 @@
-"""`ftkit bench transfer`: measure a state transfer's speed against a raw socket, and each side's cost.
+"""`ftkit bench transfer`: compare the speed of ftkit's state transfer with that of a raw socket.
 
-All methods alternate within one run and use the same two processes and tensors. Ratios are ratios of medians.
+The benchmark also measures the CPU time and memory of the sender and the receiver. All transfer methods
+alternate within one run, and use the same two processes and tensors. Each reported ratio divides two medians.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ OURS = (
 )
 THEIRS = ("torchft_http", "torchft_http_4_chunks", "torchft_gloo")
 SLACK = 2 << 30
-"""The memory reserved for two processes with torch, and for data that is not received in place."""
+"""The bytes of memory needed in addition to the copies of the state.
+
+This covers two processes that have imported torch, and buffers for data that is not received in place.
+"""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
@@ -57,12 +61,12 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 class Turn(NamedTuple):
-    """The resources that the three phases of one transfer used."""
+    """The time and memory used by the three phases of one transfer: publish, receive and withdraw."""
 
     opened: Spent
     received: Spent
     closed: Spent
-    """The source's total usage, from opening the offer to closing it."""
+    """The sender's total time and memory, from publishing the state until withdrawing it."""
 
 
 def _measure_size(

@@ -1,7 +1,8 @@
-"""Count the bytes that a source sends where duplication is possible: tensor views, and concurrent joiners.
+"""Count the bytes that a state transfer sends in two scenarios where data could be sent repeatedly.
 
-Everything runs in one process, because byte counts do not depend on scheduling. The counts include the state
-and the manifest; headers and checksums add a few hundred bytes more.
+In one scenario, the state has many views of one tensor. In the other, several joining replicas download the
+state at once. Everything runs in one process, because byte counts do not depend on scheduling. The counts
+include the state and its manifest (metadata), but not the few hundred bytes of headers and checksums.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One side of `ftkit bench transfer`: a separate process that holds a state and sends or receives it.
+"""The sender or the receiver of `ftkit bench transfer`, each of which runs in its own process.
 
 The `transfer` module schedules the transfers and computes the results.
 """
@@ -78,7 +78,7 @@ def _end_with_parent() -> None:
 
 
 class Holder:
-    """The state of one side, with methods to offer or receive it."""
+    """The tensors of the benchmark's sender or receiver, with methods to publish or receive them."""
 
     def __init__(self, size: int, *, source: bool) -> None:
         torch.set_num_threads(1)
@@ -95,13 +95,13 @@ class Holder:
         return hasher.hexdigest()
 
     def open(self, method: str, version: str) -> tuple[str, Spent]:
-        """Offer the state, and return its address and the resources that offering it used."""
+        """Publish the tensors. Return the address to fetch from, and the time and memory used."""
         offer, _ = way(method)
         self._watch = Stopwatch()
         return self._offered.enter_context(offer(self._state, version)), self._watch.read()
 
     def close(self) -> Spent:
-        """Withdraw the offer, and return the resources used since it was opened."""
+        """Stop publishing the tensors, and return the time and memory used since `open`."""
         self._offered.close()
         return self._watch.read()
 
@@ -122,7 +122,7 @@ class Holder:
 
 
 class Side(BaseManager):
-    """A separate process that holds a state. Calls on its proxies run in that process."""
+    """A child process that acts as the sender or the receiver, controlled through proxy objects."""
 
     hold: Any
     """A method that creates a `Holder` in the process and returns a proxy for it."""

@@ -37,14 +37,17 @@ def memories(state: State) -> list[memoryview]:
 
 
 def in_threads(work: Callable[[int], T], count: int) -> Callable[[], list[T]]:
-    """Start `count` threads. Return a function that waits for them and returns their results or raises."""
+    """Run `work(i)` in `count` threads, and return a function that waits for the threads.
+
+    The returned function gives the list of results, or raises the exception of a thread that failed.
+    """
     pool = ThreadPoolExecutor(count)
     working = [pool.submit(work, number) for number in range(count)]
     return lambda: [each.result(LIMIT_S) for each in working]
 
 
 def raw(streams: int) -> Way:
-    """Return a method that uses plain `sendall` and `recv_into`, with the tensors split over connections."""
+    """Return a transfer method that sends the tensors over `streams` plain TCP connections."""
 
     @contextmanager
     def offer(state: State, _: str) -> Iterator[str]:
@@ -83,7 +86,7 @@ def raw(streams: int) -> Way:
 
 
 def memcpy() -> Way:
-    """Return a method that copies memory within the receiver, which is an upper bound for any socket."""
+    """Return a baseline that only copies memory inside the receiver. No socket transfer can be faster."""
     ones = functools.cache(torch.ones)
 
     def fetch(_: str, state: State, __: str) -> None:

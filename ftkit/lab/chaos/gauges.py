@@ -49,7 +49,10 @@ class Gauges:
 
 
 MOST = {"descriptors": 20, "threads": 10, "rss_kib": 64 * 1024}
-"""The allowed growth of a process after startup. It includes resources held by a recovery in progress."""
+"""How much each resource of a process may grow after startup before that is reported as a leak.
+
+The limits leave room for the resources that a recovery holds temporarily.
+"""
 MOST_ETCD_BYTES = 8_000_000
 """The allowed growth of etcd's database, which holds quorums, statistics and their uncompacted history."""
 

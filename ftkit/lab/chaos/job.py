@@ -1,4 +1,4 @@
-"""A local job that accepts faults in its processes, in its etcd and in the network between them.
+"""A test job on this host, with fault injection for its processes, its etcd and its network.
 
 The trainers' journals show which groups are healthy, and therefore which group may be targeted next.
 """
@@ -19,7 +19,10 @@ from ftkit.lab.journal import Line
 from ftkit.lab.processes import keepers_of
 
 ETCD = "etcd"
-"""The victim name for faults that target no group, and the name of the host of etcd and its proxies."""
+"""The name that stands in for a replica name when a fault targets etcd or all groups.
+
+It is also the name of the simulated host on which etcd and its proxies run.
+"""
 GAUGE_EVERY_S = 5.0
 
 
@@ -49,7 +52,11 @@ class ChaosJob(LocalJob):
         self._next_reading = 0.0
 
     def start(self) -> None:
-        """Start etcd and all groups. With `machines`, this thread permanently enters etcd's namespace."""
+        """Start etcd and all replica groups.
+
+        If hosts are simulated (`machines=True`), the calling thread moves permanently into the network
+        namespace of etcd's host.
+        """
         host = "127.0.0.1"
         if self._machines is not None:
             self._ends.enter_context(self._machines)
@@ -85,7 +92,10 @@ class ChaosJob(LocalJob):
     # -- faults --------------------------------------------------------------------------------------
 
     def ready_for(self, fault: Fault) -> bool:
-        """Return True if the fault may be injected now. The last group that holds the state is spared."""
+        """Return whether the fault may be injected now.
+
+        A fault has to wait if it would disable the last replica group that has the latest training state.
+        """
         newest = self.history.newest()
         return newest is not None and may_strike(
             fault,

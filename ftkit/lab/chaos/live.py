@@ -27,7 +27,7 @@ from ftkit.lab.journal import write
 from ftkit.lab.processes import Victim, keepers_of, variables_of
 
 STEADY_S = 1.0
-"""The seconds for which a quorum must have included all members before the recovery counts as complete."""
+"""Recovery counts as complete once a quorum has included all live replicas for this many seconds."""
 
 
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,11 +36,17 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
     members: tuple[Record, ...] = ()
     """The member records, sorted by name."""
     why_not: dict[str, str] = {}
-    """The reason why each listed member cannot be targeted. All other members are local and verified."""
+    """For each replica into which no fault can be injected, the reason, keyed by replica id.
+
+    The replicas that are not listed run on this host, and their processes have been verified.
+    """
     epoch: Quorum = Quorum(id=0, seats=())
     """The current quorum. An id of 0 means that there is none."""
     committed: frozenset[object] = frozenset()
-    """The incarnations (process instances) that have committed in this quorum; it lags by a few seconds."""
+    """The incarnations (ids of process instances) that have committed a step in the current quorum.
+
+    The set comes from periodically published statistics, so it lags by a few seconds.
+    """
 
     @property
     def training(self) -> set[str]:
@@ -49,7 +55,10 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def holding(self) -> set[str]:
-        """The quorum members known to hold the state: they entered with it, or have committed since."""
+        """The ids of the replicas in the quorum that are known to have the latest training state.
+
+        Such a replica either had the latest state when the quorum formed, or has committed a step since then.
+        """
         newest = max((seat.version for seat in self.epoch.seats), default=None)
         return self.training & {
             seat.replica_id
@@ -81,7 +90,10 @@ def look(etcd: Etcd, job: str) -> Roster:
 
 
 def why_not(member: Record, job: str) -> str:
-    """Return the reason why a member cannot be targeted, or "" if its process is local and verified."""
+    """Return why no fault can be injected into a replica, or "" if injection is possible.
+
+    Injection requires that the replica's process runs on this host and can be verified to be that replica.
+    """
     here = socket.gethostname()
     if member.host != here:
         return f"it is on {member.host}, not on {here}"
@@ -109,7 +121,10 @@ class Live:
     roster: Roster = field(default_factory=Roster)
     lasting: Lasting = field(default_factory=Lasting)
     trouble: str = ""
-    """Always empty, because failures of the job are handled by the program that runs it."""
+    """A failure description, which the `Breakable` interface requires.
+
+    It is always empty here, because the program that started the job handles the job's failures.
+    """
     _settled: tuple[int, float] = (0, 0.0)
 
     def look(self) -> Roster:
@@ -123,7 +138,10 @@ class Live:
         return self.roster
 
     def ready_for(self, fault: Fault) -> bool:
-        """Return True if the fault may be injected now. Enough members that hold the state must remain."""
+        """Return whether the fault may be injected now.
+
+        A fault has to wait if it would leave fewer than `keep` replicas with the latest training state.
+        """
         targets, suffering = self.roster.targets, self.lasting.victims
         if not targets or (fault.victim < 0 and suffering):
             return False

@@ -31,7 +31,7 @@ class ChaosReport(msgspec.Struct, kw_only=True):
     """The time at which the fault plan started, on the same clock as `strikes`."""
     strikes: list[Strike]
     commits: list[float]
-    """The commit time of each step in the surviving lineage, in seconds after `begun`."""
+    """The commit time of each step that contributed to the final model, in seconds after `begun`."""
     growth: list[Growth]
     etcd_bytes: list[int]
     """The size of etcd's database before the first fault and after the last."""

@@ -79,7 +79,10 @@ def play(
 
 
 def _commits(job: ChaosJob, since: float, until: float) -> list[float]:
-    """Return the commit times of the steps in the surviving lineage, in seconds after `since`."""
+    """Return the commit times between `since` and `until`, in seconds after `since`.
+
+    Steps whose result was later lost are left out.
+    """
     return [
         round(step.monotonic - since, 2) for step in job.history.lineage() if since <= step.monotonic < until
     ]

@@ -1,8 +1,8 @@
-"""Train a plain data parallel baseline for the same number of steps, to compare local training with it.
+"""Train a plain data parallel baseline, whose loss the demo compares with the loss of DiLoCo.
 
-Averaging the gradients of several replicas gives the same result as one replica that trains on all of their
-samples. The baseline therefore runs in one process, without etcd and without waiting, in a fraction of the
-time.
+The baseline trains for the same number of steps. Averaging the gradients of several replicas gives the same
+result as one replica that trains on the samples of all replicas. The baseline therefore runs in a single
+process, without etcd and without waiting for peers, which is much faster.
 """
 
 from __future__ import annotations

@@ -26,14 +26,17 @@ def open_display(out: TextIO, now: float) -> Display:
 
 
 class Narrator:
-    """A converter from journal lines to notes for the viewer, which reports each event once."""
+    """A converter from journal lines to the progress messages of the demo. Each event is reported once."""
 
     def __init__(self) -> None:
         self._quorum = 0
         self._started: set[str] = set()
 
     def tell(self, line: Line) -> str | None:
-        """Return the note for a journal line, or None. Only rank 0 is reported, since all ranks act alike."""
+        """Return the progress message for a journal line, or None if the line needs no message.
+
+        Only lines of rank 0 produce messages, because the other ranks of a replica log the same events.
+        """
         if line.rank:
             return None
         if line.type == "start":

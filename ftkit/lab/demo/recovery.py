@@ -32,7 +32,10 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Return(msgspec.Struct, frozen=True, kw_only=True):
-    """The timeline of the victim's rejoining, in milliseconds since the fault (or since SIGCONT, if sent)."""
+    """The timeline of how a killed or frozen replica rejoined the job.
+
+    Points in time are in milliseconds since the fault. For a frozen replica, they count from SIGCONT instead.
+    """
 
     epoch: int
     started_ms: float | None
@@ -43,24 +46,29 @@ class Return(msgspec.Struct, frozen=True, kw_only=True):
     healed_bytes: int
     heal_s: float
     pause_ms: dict[str, float]
-    """For each other replica, the time from its last commit without the victim to its first one with it.
+    """The pause that the rejoining replica caused for each other replica, in milliseconds.
 
-    With local training, this field and `Recovery.pause_ms` hold the longest gap between two inner steps
-    around those commits.
+    A pause runs from the last commit before the rejoin to the first commit after it. With LocalSGD or DiLoCo,
+    this field and `Recovery.pause_ms` instead hold the longest gap between two inner steps around those
+    commits.
     """
 
 
 class Recovery(msgspec.Struct, frozen=True, kw_only=True):
-    """The timeline of a recovery, in milliseconds since the fault unless noted; None means not observed."""
+    """The timeline of the job's recovery from one fault.
+
+    Times are in milliseconds since the fault, unless a field says otherwise. None means that the event was
+    not observed.
+    """
 
     fault: Incident
     survivors: tuple[str, ...]
     detected_ms: float | None
-    """The time at which the first survivor aborted the running quorum."""
+    """The time at which the first surviving replica aborted the collectives of the current quorum."""
     aborted_ms: float | None
-    """The time at which no survivor had work in flight.
+    """The time by which no surviving replica had a collective of the old quorum in flight.
 
-    The work was either aborted, or had finished by the time the survivor requested the next quorum.
+    Each survivor had either aborted its collectives, or finished them and requested the next quorum.
     """
     epoch_ms: float | None
     """The time at which the first survivor received the next quorum."""
@@ -72,7 +80,7 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     pause_ms: dict[str, float]
     """For each survivor, the time from its last commit in the old quorum to its first in the new one."""
     repeated_steps: int
-    """The highest number of uncommitted step attempts at any survivor."""
+    """The number of steps that failed to commit and were retried, on the survivor that had the most."""
     back: Return | None
 
     @property
@@ -168,7 +176,10 @@ def _between(lines: Iterable[Line], since: float, until: float) -> list[Line]:
 
 
 def _across(steps: list[Line], quorum_id: int) -> tuple[Line, Line] | None:
-    """Return the last commit up to a quorum and the first one after it, if the same process made both."""
+    """Return a replica's last commit in a quorum up to `quorum_id`, and its first commit in a later one.
+
+    Return None if there is no such pair, or if the replica restarted between the two commits.
+    """
     for before, after in itertools.pairwise(steps):
         if before.epoch <= quorum_id < after.epoch:
             return (before, after) if before.pid == after.pid else None

@@ -27,7 +27,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def proven(name: str, outcome: Outcome) -> Claim:
-    """Convert the outcome of a history check into a claim with a name that suits the demo."""
+    """Convert the result of a check on the journals into a `Claim` that the demo shows as `name`."""
     detail = outcome.violations[0].text if outcome.violations else outcome.looked_at
     return Claim(name=name, ok=outcome.ok, detail=detail)
 
@@ -71,7 +71,7 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
     data_parallel: tuple[tuple[int, float], ...] = ()
     """With local training, the held-out losses of a data parallel baseline on the same number of samples."""
     ends: dict[str, str]
-    """The version at which each replica left."""
+    """The state version (quorum id and step) that each replica had when it left the job."""
     picture: str
     """The path of the chart of throughput, loss and participation. A dark variant is in the same folder."""
     folder: str

@@ -14,7 +14,10 @@ from ftkit.lab.journal import Line
 PATIENCE_S = 60.0
 """The number of seconds that the demo waits for the next expected event."""
 CALM_S = 1.0
-"""The seconds for which all groups must train together before a fault, so that its cost can be isolated."""
+"""How many seconds all groups must train together before the demo injects the next fault.
+
+The wait keeps the cost of one fault separate from the cost of the previous fault.
+"""
 
 
 def stage(

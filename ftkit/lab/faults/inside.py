@@ -41,11 +41,11 @@ SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 
 
 class Injected(RuntimeError):
-    """The exception that a `raise` order injects. No code should catch it by name."""
+    """The exception that simulates a bug inside a trainer. Do not catch this class specifically."""
 
 
 class Saboteur:
-    """The fault injector that executes the orders for one trainer."""
+    """A fault injector that runs inside a trainer process and injects the faults requested for it."""
 
     def __init__(self, orders: Orders, replica: str, journal: Path | None) -> None:
         """Create an injector that logs each fault to `journal`, for the history checker."""
@@ -69,7 +69,11 @@ class Saboteur:
         self._after(Handover, "taken", lambda *_: "merge")
 
     def _after(self, owner: type, name: str, phase_of: Callable[..., str]) -> None:
-        """Patch a method to enter a phase after each call. `phase_of` maps the arguments to the phase."""
+        """Patch the method `name` of the class `owner`, so that `self.enter` runs after each call.
+
+        `phase_of` receives the arguments of the call, and returns the name of the phase to pass to
+        `self.enter`.
+        """
         method: Callable[..., None] = getattr(owner, name)
 
         def patched(this: object, *args: object, **kwargs: object) -> None:
@@ -85,14 +89,18 @@ class Saboteur:
             self.enter("forward")
 
     def _hook_parameters(self, module: torch.nn.Module, *_: object) -> None:
-        """Add gradient hooks after forward; before it, FSDP2 modules hold shards that autograd never sees."""
+        """Register gradient hooks on a module's parameters after its forward pass.
+
+        Before the forward pass, an FSDP2 module holds only sharded parameters, whose hooks autograd never
+        calls.
+        """
         for parameter in module.parameters(recurse=False):
             if id(parameter) not in self._hooked and parameter.requires_grad:
                 self._hooked.add(id(parameter))
                 parameter.register_hook(self._backward)  # type: ignore[no-untyped-call]
 
     def _backward(self, gradient: torch.Tensor) -> torch.Tensor | None:
-        """Corrupt a gradient if an order requests it, before the gradient is accumulated and averaged."""
+        """Corrupt a gradient before it is accumulated and averaged, if such a fault has been requested."""
         order = self.enter("backward")
         if order is None or order.act not in ("nan", "flip-bit"):
             return None
@@ -114,7 +122,11 @@ class Saboteur:
     # -- fault injection --- --------------------------------------------------------------------------
 
     def enter(self, phase: str) -> Order | None:
-        """Execute and return the order for this phase, if there is one. A `raise` order raises Injected."""
+        """Inject the fault that was requested for this phase of the training step, if there is one.
+
+        Return the request (an `Order`), or None. If the requested action is "raise", raise `Injected`
+        instead.
+        """
         order = self._orders.take(self._replica, phase)
         if order is not None and order.act == "kill" and order.chance:
             threading.Timer(order.chance * PHASES[phase], self._carry_out, [order]).start()
@@ -139,7 +151,10 @@ class Saboteur:
 
 
 def flip(tensor: torch.Tensor, chance: float) -> None:
-    """Flip a bit of a tensor's first element in place: a float32 mantissa bit, so training continues."""
+    """Flip one bit of a tensor's first element in place.
+
+    For float32, the bit is in the mantissa, so the value stays finite and training can continue.
+    """
     bit = int(chance * 22)
     with torch.no_grad():
         data = tensor.detach().reshape(-1)[:1].view(torch.uint8)

@@ -8,17 +8,21 @@ from signal import SIGKILL, SIGSTOP, SIGTERM, Signals
 import msgspec
 
 SHORT, LONG, OUTAGE = "short", "long", "outage"
-"""The durations of a fault: shorter than the lease TTL, longer than it, or until a server is restarted."""
+"""How long a fault lasts.
+
+`SHORT` is less than the TTL of an etcd lease, and `LONG` is more. `OUTAGE` lasts until the stopped etcd
+server is restarted.
+"""
 
 
 class Kind(msgspec.Struct, frozen=True):
     """One kind of fault."""
 
     whom: str
-    """The target within one replica group, or an empty string for etcd or for all groups at once.
+    """The part of a replica group that the fault targets, or "" if it targets etcd or all groups.
 
-    The targets are `trainer` (one of its ranks), `keeper`, `machine` (the keeper and all ranks), `network`,
-    `lease` and `work`.
+    The parts are `trainer` (one rank), `keeper`, `machine` (the keeper and all ranks), `network` (the
+    connection to etcd), `lease` (the etcd lease) and `work` (the computation in a step).
     """
     act: Signals | str
     """The signal to send to the target, or the action to perform inside the trainer (see `orders`)."""
@@ -101,11 +105,11 @@ TABLE: dict[str, Kind] = {
 
 ALL = tuple(TABLE)
 TAKES_TWO = ("kill-in-reform", "kill-in-closing", "kill-source")
-"""The faults that first take out another group, so that a third group is needed to keep the state."""
+"""The fault kinds that kill two replica groups, so that a third group is needed to preserve the state."""
 LOCAL = ("kill-in-snapshot", "kill-in-round", "kill-in-merge")
 """The faults that apply only to local training."""
 HANGS = tuple(name for name in TABLE if name.startswith("hang-"))
-"""The faults that pause the job for its whole `timeout`, which is too long for a plan's defaults."""
+"""The fault kinds that hang a trainer. They are off by default, as each stalls the job for `timeout`."""
 NOT_LOCAL = ("nan", "corrupt", *HANGS)
 """The faults that do not apply to local training."""
 ASKED_FOR = ("nan", "corrupt", "net-flip")

@@ -120,7 +120,10 @@ class Machines:
         return f"10.64.0.{self._hosts.index(host) + 1}"
 
     def command(self, host: str, *words: str) -> list[str]:
-        """Return the command line that runs a program on a host. The program keeps the command's pid."""
+        """Return a command line that runs `words` in the network namespace of a simulated host.
+
+        The program is started with exec, so its pid is the pid of the process that the caller starts.
+        """
         return ["ip", "netns", "exec", self._namespace(host), *words]
 
     def enter(self, host: str) -> None:
@@ -132,7 +135,10 @@ class Machines:
     # -- partitions ------------------------------------------------------------------------------------
 
     def cut(self, side: Iterable[str], other: Iterable[str]) -> Undo:
-        """Drop all packets between two sides, and return a function that undoes that. Cuts may overlap."""
+        """Drop all packets between two sets of hosts, and return a function that ends this partition.
+
+        Several partitions may be active at once, and may involve the same hosts.
+        """
         cut = self._addresses(side), self._addresses(other)
         self._cuts = [*self._cuts, cut]
 

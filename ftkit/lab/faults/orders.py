@@ -1,7 +1,7 @@
-"""Request a fault inside a trainer through an "order": a file per replica group that its trainer consumes.
+"""Ask a trainer process to inject a fault into itself, by writing a request file (an "order").
 
-The file outlives the process, so an order for a joining replica waits for the next process with that name.
-This module does not import torch.
+Each replica group has at most one order file, which its trainer consumes. The file survives a restart of the
+trainer, so a fault can be requested for the process that will rejoin next. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -30,27 +30,32 @@ PHASES = {
     "round": 0.002,
     "merge": 0.001,
 }
-"""The phases in which a fault can be injected, with their approximate seconds for a small model.
+"""The phases of a step in which a fault can be injected, with their rough duration in seconds.
 
-`update` is the optimizer step after the vote, and `updated` is its end. `loader` follows a commit. `closing`
-begins when the next quorum is known, `want` when a join request is made, `meeting` when a quorum is
-published, and `heal` when state is sent or received. In local training, `snapshot` is when a round copies the
-local progress, `round` is when that is summed over the members, and `merge` is when the result has been
-applied to the model.
+The durations are for a small model. The phases whose names are not obvious are:
+
+* `loader`: after a commit, while the next batch is loaded.
+* `update` and `updated`: the start and the end of the optimizer step, which follows the commit vote.
+* `closing`: the current quorum is still running, but the next quorum is already known.
+* `want`: the replica requests to join a quorum.
+* `meeting`: a new quorum has been published, and its rendezvous begins.
+* `heal`: the training state is being sent or received.
+* `snapshot`, `round` and `merge` (LocalSGD and DiLoCo): a synchronization round copies the local progress,
+  sums it over the replicas, and has applied the result to the model.
 """
 
 ACTS = ("kill", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to perform one action the next time that the trainer enters a phase."""
+    """A request for a trainer to inject the fault `act` when it next reaches `phase` of a step."""
 
     act: str
     phase: str
     chance: float = 0.0
     """A number from 0 to 1 that selects the moment of a kill within the phase, or the bit to flip."""
     lasting: float = 0.0
-    """The number of seconds for which the trainer holds the GIL or hangs; a hang of 0 never ends."""
+    """The number of seconds for which the trainer holds the GIL or hangs. For a hang, 0 means forever."""
 
     def __post_init__(self) -> None:
         """Reject an unknown action or phase."""
@@ -59,7 +64,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Orders:
-    """The folder through which orders are passed to trainers."""
+    """A folder of request files, each of which asks one trainer to inject a fault into itself."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -68,13 +73,16 @@ class Orders:
         return self._folder / f"{replica}.{state}"
 
     def give(self, replica: str, order: Order) -> None:
-        """Write an order for the trainer of a replica group, replacing any pending order."""
+        """Request a fault in the trainer of a replica group, replacing any request that is still pending."""
         new = self._path(replica, "new")
         new.write_bytes(msgspec.json.encode(order))
         new.replace(self._path(replica))
 
     def take(self, replica: str, phase: str) -> Order | None:
-        """Claim the order for this phase, if any. Only one process gets it, and must then call `done`."""
+        """Claim and return the replica's pending fault request for `phase`, or return None.
+
+        Only one process can claim a request. That process must call `done` when it injects the fault.
+        """
         if not os.access(f"{self._folder}/{replica}.order", os.F_OK):
             # Keep this path fast: it runs in almost every phase of every step, including in benchmarks.
             return None
@@ -87,7 +95,7 @@ class Orders:
         return None
 
     def done(self, replica: str) -> None:
-        """Mark the claimed order of a replica group as executed, just before the fault takes effect."""
+        """Mark a replica's claimed fault request as handled. Call this just before injecting the fault."""
         self._path(replica, "taken").unlink(missing_ok=True)
 
     def waiting(self) -> set[str]:
@@ -96,6 +104,6 @@ class Orders:
 
 
 def order_for(fault: Fault) -> Order:
-    """Return the order that injects a fault inside a trainer."""
+    """Convert a planned fault to the request (`Order`) that makes a trainer inject it into itself."""
     kind = TABLE[fault.kind]
     return Order(act=str(kind.act), phase=kind.phase, chance=fault.chance, lasting=fault.lasting)

@@ -1,6 +1,7 @@
-"""Plan which faults hit which group and when, as a pure function of a seed so that a run can be replayed.
+"""Plan which faults are injected into which replica group, and when.
 
-This module uses neither processes nor clocks; `job` and `live` execute a plan.
+A plan depends only on a random seed and the other arguments, so a run can be replayed. This module uses
+neither processes nor clocks. `ftkit.lab.job` and `ftkit.lab.chaos.live` inject the planned faults.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     lasting: float = 0.0
     """The seconds until the fault is undone (by SIGCONT, by restarting etcd or by repairing the network)."""
     chance: float = 0.0
-    """A random number from 0 to 1 that selects the bit, the moment within a phase, or the etcd server."""
+    """A random number from 0 to 1 that decides the details, such as which bit, rank or server is hit.
+
+    For a kill within a step, the number selects the moment of the kill.
+    """
     calm: bool = True
     """Whether to wait until all groups train together. If False, the fault may interrupt a recovery."""
 
@@ -61,7 +65,9 @@ def plan(
     if groups <= 2:
         kinds = [k for k in kinds if k not in TAKES_TWO]
         if not kinds:
-            raise ConfigError(f"{', '.join(TAKES_TWO)} take out two groups: use --groups 3")
+            raise ConfigError(
+                f"the faults {', '.join(TAKES_TWO)} each kill two groups of the job; use --groups 3"
+            )
     rng = random.Random(seed)
     faults: list[Fault] = []
     deck: list[str] = []
@@ -99,10 +105,12 @@ def plan(
 def may_strike(
     fault: Fault, victim: str, *, steady: bool, suffering: Set[str], holding: Set[str], keep: int
 ) -> bool:
-    """Return True if a fault may be injected now.
+    """Return whether a fault may be injected into the replica group `victim` now.
 
-    A `calm` fault waits until the job is `steady`. A group that is still `suffering` from a fault gets no
-    second one. If the fault takes a group out, at least `keep` of the groups `holding` the state must remain.
+    There are three conditions. If `fault.calm` is set, the job must have recovered from earlier faults
+    (`steady`). The victim must not be among the groups that still have an active fault (`suffering`). If the
+    fault disables the victim, at least `keep` unaffected groups must remain among those that have the latest
+    training state (`holding`).
     """
     if (fault.calm and not steady) or victim in suffering:
         return False

@@ -31,7 +31,10 @@ Arrivals = asyncio.Queue[tuple[float, bytes]]
 
 
 class Weather(msgspec.Struct, frozen=True, kw_only=True):
-    """The network conditions of a proxy. Response bytes are counted per connection since the last change."""
+    """The network faults that a proxy applies, such as latency, a bandwidth limit or a reset.
+
+    The `*_after` fields count the response bytes of each connection, starting when these conditions were set.
+    """
 
     delay_s: float = 0.0
     """The added latency in each direction, in seconds."""

@@ -121,7 +121,11 @@ class Servers(EtcdCluster):
         reraise=True,
     )
     def _make_room(self) -> None:
-        """Compact, defragment and disarm the alarm, as ftkit's error message advises; retry on errors."""
+        """Free space in a full etcd database, and retry if etcd returns an error.
+
+        The steps are those that ftkit's error message recommends: compact, defragment, and disarm the NOSPACE
+        alarm.
+        """
         with self.client() as client:
             client.delete_prefix(_FILLER)
             client.compact(client.list(_FILLER)[1])
@@ -149,14 +153,14 @@ def _revive(servers: Sequence[EtcdServer]) -> None:
 
 
 def revoke(etcd: Etcd, member: str) -> None:
-    """Revoke the lease of the member with this key, which deletes its keys while it is still running."""
+    """Revoke the etcd lease of the key `member`, so that etcd deletes the keys of a running replica."""
     record = etcd.get(member)
     if record is not None and record.lease:
         etcd.revoke(record.lease)
 
 
 def impossible(kind: str, *, num: int, auth: bool) -> str:
-    """Return the reason why a fault kind cannot be injected into such an etcd, or an empty string."""
+    """Return why the fault `kind` is impossible with `num` etcd servers and this `auth` setting, or ""."""
     if kind in OF_THREE and num < 3:
         return f"{kind} needs three etcd servers (--etcd-servers 3)"
     if kind == "etcd-expire-token" and not auth:

@@ -57,7 +57,7 @@ class Lasting:
 
 
 class Breakable(Protocol):
-    """A job that accepts faults: either one that the lab started (`job`) or an external one (`live`)."""
+    """The interface of a job into which faults can be injected, such as `LocalJob` subclasses and `Live`."""
 
     trouble: str
     lasting: Lasting
@@ -80,9 +80,10 @@ def run_faults(
     patience_s: float = math.inf,
     say: Callable[[str], None] = lambda _: None,
 ) -> tuple[list[Strike], int]:
-    """Inject each planned fault once it is due and allowed. Return (injected faults, number skipped).
+    """Inject each planned fault as soon as its time has come and the job is ready for it.
 
-    The function returns when all faults are over, or after `seconds`.
+    Return when all faults are over, or after `seconds`. The result is the list of injected faults and the
+    number of faults that were not injected.
     """
     strikes: list[Strike] = []
     todo = list(faults)

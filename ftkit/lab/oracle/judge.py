@@ -20,7 +20,7 @@ class Judgement(msgspec.Struct, frozen=True, kw_only=True):
     """Whether at least one step was committed and no check failed."""
     num_violations: int
     steps: int
-    """The number of committed steps that the final state descends from (see `History.lineage`)."""
+    """The number of committed steps that contributed to the final model (see `History.lineage`)."""
     replicas: tuple[str, ...]
     processes: int
     faults: int

@@ -1,8 +1,8 @@
-"""Check that local training neither loses nor duplicates an inner step (invariants L1 and L2).
+"""Check that LocalSGD and DiLoCo neither lose nor duplicate an inner step (invariants L1 and L2).
 
-These are pure functions of the history. The model contains a counter of the steps that it has learned from,
-which is averaged like the weights. The difference between a replica's counter and the counter in the global
-parameters is the progress that the replica has not sent yet.
+The checks read only the journals. The test model contains a step counter, which is averaged like the weights.
+Subtracting the counter of the global parameters from a replica's own counter gives the number of inner steps
+that the replica has not yet contributed to a synchronization round.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from ftkit.lab.oracle.outcome import Check, Outcome
 
 
 def no_step_undone(history: History) -> Outcome:
-    """Check L1: between two merges, a model gains one step at a time and loses none when a peer dies."""
+    """Check that no inner step is lost, even when a peer dies (invariant L1).
+
+    Between two synchronization rounds, each inner step must increase the model's step counter by exactly one.
+    """
     check, count = Check("no inner step is undone"), 0
     for life in history.lives:
         for before, line in _pairs(life):
@@ -31,10 +34,11 @@ def no_step_undone(history: History) -> Outcome:
 
 
 def all_is_sent_once(history: History) -> Outcome:
-    """Check L2: a round moves the global parameters by exactly the progress that its members sent.
+    """Check that each synchronization round applies the replicas' progress exactly once (invariant L2).
 
-    The expected change is the mean of the step counts that the members sent, weighted by those counts, so
-    that every step has the same weight.
+    Each replica contributes some number of inner steps to a round. The step counter of the global parameters
+    must grow by the weighted mean of these numbers. Each number is also its own weight, so that all inner
+    steps count equally.
     """
     sent: dict[Version, dict[str, float]] = defaultdict(dict)
     for life in (life for life in history.lives if life.rank == 0):

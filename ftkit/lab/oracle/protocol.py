@@ -15,11 +15,14 @@ from ftkit.lab.journal import TORN, Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
 UNLOGGED_STEPS = 2
-"""The number of steps at the end of a quorum that a member may contribute to, and die before it logs them."""
+"""How many of a quorum's final steps may be missing from a replica's journal.
+
+A replica can contribute to these steps and then die before it has logged them.
+"""
 
 
 def readable(history: History) -> Outcome:
-    """Check that all journal lines parse. A line truncated by a crash is allowed: nothing relied on it."""
+    """Check that all journal lines can be parsed. A line that a crash has truncated is tolerated."""
     check, torn = Check("the log is whole"), 0
     for cut in history.cuts:
         if cut.type == TORN:
@@ -31,10 +34,10 @@ def readable(history: History) -> Outcome:
 
 
 def members_logged(history: History) -> Outcome:
-    """Check that every rank of every member has logged the steps that it contributed to.
+    """Check that every rank of every replica has logged the steps that it contributed to.
 
-    Without this check, the other checks would pass on a part of the job. While the job may still be running,
-    a log that is merely behind the others is accepted.
+    Without this check, the other checks could pass even though some journals are missing. If the job may
+    still be running, a journal is allowed to lag behind the others.
     """
     check = Check("every member has a log")
     newest: dict[int, Line] = {}
@@ -97,7 +100,10 @@ def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
 
 
 def steps_rise_by_one(history: History) -> Outcome:
-    """Check that each process commits consecutive steps between heals, and that the lineage has no gap."""
+    """Check that no step number is skipped, either within a process or in the job as a whole.
+
+    A process may jump to another step number only when it heals.
+    """
     check = Check("committed steps rise by one")
     for life in history.lives:
         at: int | None = None
@@ -121,7 +127,10 @@ def steps_rise_by_one(history: History) -> Outcome:
 
 
 def quorums_rise(history: History) -> Outcome:
-    """Check that a process never returns to an earlier quorum, and that a restart begins in a later one."""
+    """Check that quorum ids never decrease within a process.
+
+    In addition, a restarted process must commit only in later quorums than the process that it replaces.
+    """
     # In local training, a round may be merged while the next quorum is already forming.
     types = ("step",) if history.trains_locally else ("draw", "step", "event")
     check, count = Check("quorums only rise"), 0
@@ -156,11 +165,12 @@ def agreement(history: History) -> Outcome:
 
 
 def no_superseded_commit(history: History) -> Outcome:
-    """Check I3: an earlier quorum does not continue after a later quorum has committed.
+    """Check that a quorum commits no more steps once a later quorum has committed (invariant I3).
 
-    All members of a quorum vote on its last step before any of them enters a later quorum. The later quorum
-    therefore continues from that step, or repeats it if no member that saw the result of the vote survives.
-    The check needs no clock. Only a job that resumes from a checkpoint goes back further.
+    The check compares step numbers, and needs no clock. All members of a quorum take part in the commit vote
+    of its last step before any member enters a later quorum. The later quorum therefore starts after that
+    step, or repeats that step if all members that saw the vote's result have died. A quorum may start at an
+    earlier step only if the job resumed from a checkpoint.
     """
     check = Check("nobody commits in a superseded quorum")
     steps: dict[int, list[Line]] = defaultdict(list)
@@ -182,7 +192,11 @@ def no_superseded_commit(history: History) -> Outcome:
 
 
 def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Version]]]:
-    """Return, for each quorum, the versions its members entered with: (checkpoints, earlier live states)."""
+    """Return the state versions that the replicas had when they entered each quorum, by quorum id.
+
+    Each value is a pair of lists: the versions loaded from checkpoints, and the versions kept in memory from
+    an earlier quorum.
+    """
     found: dict[int, tuple[list[Version], list[Version]]] = defaultdict(lambda: ([], []))
     for life in history.lives:
         before, checkpoint = None, life.checkpoint
@@ -196,9 +210,11 @@ def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Ve
 
 
 def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -> bool:
-    """Return True if a checkpoint, or a survivor's newer state, explains the first step of a quorum.
+    """Return whether resuming from a checkpoint explains why a quorum started at step `first`.
 
-    No member of the quorum may have discarded a state that was newer than the checkpoint.
+    `checkpoints` and `states` are the versions that the replicas had loaded from checkpoints and kept in
+    memory. The newest checkpoint must be from before step `first`, and no replica may have discarded a newer
+    state.
     """
     newest = max(checkpoints, default=None)
     given_up = [state for state in states if newest is not None and state > newest and state.step >= first]

@@ -1,4 +1,4 @@
-"""Check that each sample was trained on exactly once per data epoch. These are pure functions."""
+"""Check, from the journals of a job, that each sample was trained on exactly once per data epoch."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from ftkit.lab.oracle.outcome import Check, Outcome
 
 
 def samples_once(history: History) -> Outcome:
-    """Check that the steps of the surviving lineage use each sample once per data epoch and skip none."""
+    """Check that each sample was used exactly once per data epoch.
+
+    Only the committed steps that contributed to the final model are counted.
+    """
     most = 1 + max((life.rank for life in history.lives), default=0)
     drawn: dict[tuple[str, int], list[tuple[int, Line]]] = defaultdict(list)
-    """The batches drawn per (replica, step), each with the number of ranks that the group had then."""
+    """The journal lines of the batches loaded for each (replica, step), with the replica's rank count."""
     for life in history.lives:
         for line in (line for line in life.lines if line.type == "draw"):
             drawn[line.replica, line.step].append((life.lines[0].ranks or most, line))
@@ -48,7 +51,7 @@ class _Ledger(Check):
         self._count = 0
 
     def use(self, line: Line, shares: int) -> None:
-        """Record a batch. A sample may be used again only in a later data epoch."""
+        """Count the samples of a batch, and record a violation if one is reused within a data epoch."""
         self._count += len(line.samples)
         # Count the data epochs started so far. A batch may extend into the next epoch, and samples that must
         # be reassigned lag behind by a batch or two.
@@ -63,7 +66,10 @@ class _Ledger(Check):
 
 
 def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) -> None:
-    """Compare the used samples with the final stream position of the trainer with the newest version."""
+    """Check that the logged samples match the data loader's final position.
+
+    The position is taken from the trainer that exited with the newest state.
+    """
     ends = [life.end for life in history.lives if life.end is not None and life.end.data is not None]
     last = max(ends, key=lambda line: line.state, default=None)
     if last is None or last.data is None or not lineage or last.state != lineage[-1].state:
@@ -82,7 +88,10 @@ def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) 
 
 
 def _trained_on(place: DataPlace) -> list[int]:
-    """Return the samples before a position in the stream, except those in its untrained ranges (holes)."""
+    """Return the indices of the samples that were trained on, given the data loader's position.
+
+    These are all samples before the position, except those in the skipped ranges (`place.holes`).
+    """
     # This imports torch, so it is deferred until there is something to compare.
     from ftkit.data.stream import Stream
 

@@ -21,7 +21,10 @@ DEADLY = frozenset({"SIGKILL", "raise", "hang"})
 
 
 def survivors_stay(history: History) -> Outcome:
-    """Check that no trainer exits with an error, or without an `end` line, unless a fault explains it."""
+    """Check that every trainer exited cleanly, unless an injected fault explains its failure.
+
+    An exit is clean if the trainer wrote an `end` line without an error to its journal.
+    """
     check = Check("survivors never end with an error")
     deadly = [fault for fault in history.faults if fault.kind in DEADLY]
     killed = {life: fault for fault in deadly for life in _victims(history, fault)}
@@ -48,21 +51,26 @@ def survivors_stay(history: History) -> Outcome:
 
 
 def _victims(history: History, fault: Line) -> list[Life]:
-    """Return the processes that a fault names. Processes on different hosts may have the same pid."""
+    """Return the processes that a logged fault targeted, matched by pid and replica name.
+
+    The pid alone is not enough, because processes on different hosts may have the same pid.
+    """
     lives = [life for life in history.lives if life.pid == fault.pid]
     return [life for life in lives if life.replica == fault.replica or fault.replica not in history.replicas]
 
 
 def _turned_away(life: Life) -> bool:
-    """Return True if etcd was full and refused the process, which cannot join until space is freed."""
+    """Return whether the process failed before joining the job because etcd's database was full."""
     was_member = any(line.type == "step" or line.kind == "epoch" for line in life.lines)
     return not was_member and life.end is not None and life.end.error.startswith("EtcdNoSpace(")
 
 
 def _takes_along(dead: Life, life: Life, fault: Line | None, one_clock: bool) -> bool:
-    """Return True if `life` exited because `dead`, another rank of its group, did: ranks fail together.
+    """Return whether the death of the process `dead` explains the exit of the process `life`.
 
-    If there is no fault line, a rank that stopped logging earlier explains the error of another rank.
+    The ranks of one replica group fail together, so the two processes must be different ranks of one group.
+    `fault` is the injected fault that killed `dead`. If `fault` is None, `dead` counts as the cause when its
+    journal stops abruptly and `life` then logs an error.
     """
     if dead.replica != life.replica or dead.rank == life.rank:
         return False
