@@ -108,11 +108,12 @@ class StateDiffers(FtkitError):
         super().__init__(
             f"{replica_id} held another state than the others twice in a row, although it healed in between. "
             f"{differing}"
-            "Possible causes on this replica: faulty memory; another kind of processor; other versions "
-            "of torch or its libraries; torch's GradScaler in place of ftkit's; a learning rate set by a "
-            "step that was read before zero_grad(); random numbers in the update; gradients that the script "
-            "has put into `.grad`, but not averaged; a part of the state that `state_dict` leaves out, like "
-            "the schedule of the learning rate. If they may differ, set digest_every to 0 on all of them"
+            "Possible causes on this replica: faulty memory; a different processor type; different versions "
+            "of torch or its libraries; using torch's GradScaler instead of ftkit's; a learning rate "
+            "computed from a step number that was read before zero_grad(); random numbers in the update; "
+            "gradients that the script wrote to `.grad` without averaging them; state that is missing from "
+            "`state_dict`, such as the learning rate schedule. If the replicas are meant to differ, set "
+            "digest_every to 0 on all replicas"
         )
 
 

@@ -88,11 +88,18 @@ class Manager(DeprecatedManagerNames):
         chosen = transport if isinstance(transport, str) else None
         self.settings = Settings.resolve(None, min_replicas=least, transport=chosen, **settings)
         if (load_state_dict is None) != (state_dict is None):
-            raise FtkitError("give both `state_dict` and `load_state_dict`, or neither")
+            raise FtkitError(
+                "only one of `state_dict` and `load_state_dict` was passed; pass both or neither"
+            )
         if state is not None and state_dict is not None:
-            raise ConfigError("pass either `state` or `state_dict` and `load_state_dict`, not both")
+            raise ConfigError(
+                "pass either `state` or the callbacks (`state_dict`, `load_state_dict`), not both"
+            )
         if isinstance(pg, Mapping):
-            raise ConfigError("the first argument is a process group; write Manager(state={...})")
+            raise ConfigError(
+                "the first argument of Manager must be a process group, not a dict; "
+                "to pass the state, write Manager(state={...})"
+            )
         if state_dict is not None and not (callable(state_dict) and callable(load_state_dict)):
             raise ConfigError("`state_dict` and `load_state_dict` must be functions; pass objects as `state`")
         objects = {} if state is None else check_objects(state)
@@ -344,9 +351,9 @@ class Manager(DeprecatedManagerNames):
     def _refuse_after_join(self, name: str) -> None:
         if self._engine.joined:
             raise ConfigError(
-                f"{name!r} comes too late to be healed: this replica has already joined the job, through a "
-                "step, join() or average_metrics(). Create loaders and schedulers and register all shared "
-                "state before that"
+                f"{name!r} comes too late to be healed: this replica has already joined the job. Create "
+                "loaders and schedulers and register all shared state before the first step, and before "
+                "any call to join() or average_metrics()"
             )
 
     def register_state_dict_fn(self, name: str, load: Load, save: Save) -> None:
@@ -370,7 +377,9 @@ class Manager(DeprecatedManagerNames):
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Resume from the counters in a checkpoint; call this before the first step."""
         if self._engine.joined:
-            raise FtkitError("load the manager's state before the first step")
+            raise FtkitError(
+                "this replica has already joined the job; load the manager's state before the first step"
+            )
         self._engine.step.rank.version = Version(int(state.get("epoch", 0)), int(state["step"]))
         self._engine.step.batches_committed = int(state.get("batches_committed", 0))
 

@@ -80,17 +80,20 @@ def _digest(token: str) -> str:
 def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
     """Describe the first setting in which a group differs from its job, or return None if they match."""
     if ours.schema != theirs.schema:
-        return f"its release of ftkit speaks protocol version {ours.schema}, and the job's {theirs.schema}"
+        return (
+            f"this replica's ftkit release uses protocol version {ours.schema}, "
+            f"but the job uses version {theirs.schema}"
+        )
     for name in _AGREED:
         mine, jobs = getattr(ours, name), getattr(theirs, name)
         if mine != jobs:
             return f"{name} is {_text(name, mine)} here and {_text(name, jobs)} in the job"
     if ours.token_sha256 != theirs.token_sha256:
         if not theirs.token_sha256:
-            return "token is given here, but the job was started without one"
+            return "this replica has a token, but the job was started without one"
         if not ours.token_sha256:
-            return "token is not given here, but the job was started with one (set FTKIT_TOKEN)"
-        return "token is not the one that the job was started with"
+            return "this replica has no token, but the job was started with one (set FTKIT_TOKEN)"
+        return "this replica's token differs from the one that the job was started with"
     if ours.fingerprint and theirs.fingerprint and ours.fingerprint != theirs.fingerprint:
         found = _first_difference(ours.layout, theirs.layout)
         return None if found is None else f"the model differs: {found}"
@@ -104,7 +107,10 @@ def _text(name: str, value: float) -> str:
 def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | None:
     """Describe the first difference between two model layouts. Lazy shapes match any shape."""
     if not (ours and theirs) or ours == theirs:
-        return "it has another fingerprint (names, shapes or dtypes of parameters, or how gradients are sent)"
+        return (
+            "the fingerprint (a hash of the parameter names, shapes and dtypes, and of how gradients are "
+            "sent) does not match that of the job"
+        )
     for mine, jobs in itertools.zip_longest(ours, theirs, fillvalue="no such tensor"):
         is_lazy = ANY_SHAPE in mine or ANY_SHAPE in jobs
         if mine != jobs and not (is_lazy and _SHAPE.sub("", mine) == _SHAPE.sub("", jobs)):
@@ -170,10 +176,10 @@ class Admission:
                     return Admitted(kv.mod_revision, self._token or theirs.token)
                 if differs is not None and self._others():
                     advice = (
-                        f"All members must agree (the first one wrote {self._keys.config}); correct it here, "
-                        "or choose another job name"
+                        f"All members must match the job's config (etcd key {self._keys.config}); "
+                        "correct this replica's configuration, or choose another job name"
                         if theirs.schema == self._config.schema
-                        else "Install the job's release on this host. To upgrade the job instead, let it "
+                        else "Install the job's ftkit release on this host. To upgrade the job instead, "
                         "write a checkpoint, stop all replicas, and start them all with the new release"
                     )
                     raise JobMismatch(f"{self._replica_id} cannot join: {differs}. {advice}")
@@ -204,8 +210,8 @@ class Admission:
         for record in self._others():
             if record is not None and record.training > training:
                 raise Overtaken(
-                    f"{self._replica_id} begins training {training + 1} of its script, and "
-                    f"{record.replica_id} is in training {record.training + 1}",
+                    f"{self._replica_id} is starting training run {training + 1} of its script, but "
+                    f"{record.replica_id} is already in training run {record.training + 1}",
                     record.user_data,
                 )
             if record is not None and record.training < training:

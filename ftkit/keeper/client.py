@@ -147,7 +147,7 @@ class KeeperClient:
             except OSError:  # The deadline passed, or the keeper died and is being replaced.
                 if time.monotonic() >= deadline:
                     raise EtcdUnavailable(
-                        f"could not read the planned size of job {settings.job!r} within "
+                        f"could not read the planned number of replicas of job {settings.job!r} within "
                         f"{settings.timeout:g} s (timeout); etcd is expected at {', '.join(settings.etcd)}"
                     ) from None
             finally:

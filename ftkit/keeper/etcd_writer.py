@@ -120,7 +120,10 @@ class EtcdWriter:
                 write = self._pending.pop(kind)
             try:
                 if not any(self._carry_out(write) for _ in range(_RETRIES)):
-                    raise EtcdUnavailable(f"{self._keys.prefix} changed {_RETRIES} times during a write")
+                    raise EtcdUnavailable(
+                        f"a write to etcd failed {_RETRIES} times in a row, because the keys under "
+                        f"{self._keys.prefix} kept changing"
+                    )
             except LeaseLost:
                 self._lease.renew_soon()
             except FtkitError as error:

@@ -294,7 +294,9 @@ class Keeper:
         if self._is_ending or len(self._group.goodbyes) == self._group.size:
             return
         left = ", ".join(map(str, sorted(self._group.goodbyes)))
-        logger.warning("%s: rank %s has left, so the group leaves", self._name, left)
+        logger.warning(
+            "%s: rank %s has left the job, so the other ranks of its group leave too", self._name, left
+        )
         self._group.deserted = True
         self._tell_all(ev.Leave(what=f"rank {left} of the group has left"))
         self._feed_goodbye()
@@ -377,9 +379,9 @@ class Keeper:
         if verdict is Verdict.HANGS:
             how = f"hangs: {self._hangs.describe()}"
             logger.warning(
-                "%s %s, and its peers have waited for it. They continue without it, and it is killed unless "
-                "it resumes within %g s (hang_grace). If this phase is just slow, put it in "
-                "manager.section() or raise `timeout`. The stacks of its threads follow",
+                "%s %s. Its peers were waiting and now continue without this replica. The replica will be "
+                "killed unless it resumes within %g s (hang_grace). If this phase is just slow, put it in "
+                "manager.section() or raise `timeout`. The stacks of the replica's threads follow",
                 self._name,
                 how,
                 self._settings.hang_grace,
@@ -434,7 +436,10 @@ class Keeper:
         self._core.feed_now(event)
 
     def _give_up(self) -> None:
-        logger.error("%s: could not report the group's exit to etcd within takeover_after", self._name)
+        logger.error(
+            "%s: could not report the group's exit to etcd within `takeover_after` seconds; giving up",
+            self._name,
+        )
         self._loop.stop()
 
     def _refuse(self, error: Exception) -> None:
@@ -442,7 +447,7 @@ class Keeper:
         if not isinstance(error, FtkitError):
             raise error  # This is a bug in ftkit, so treat it as a crash.
         name = next(kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__))
-        logger.warning("%s is refused: %s", self._name, error)
+        logger.warning("%s cannot take part in the job: %s", self._name, error)
         self._herald.waits("")  # Notify the launcher that the group is no longer waiting.
         theirs = error.user_data if isinstance(error, errors.Overtaken) else {}
         self._tell_all(msg.Refused(error=name, message=str(error), user_data=theirs))

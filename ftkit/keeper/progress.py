@@ -108,7 +108,9 @@ class _Slots:
         try:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except OSError as error:
-            raise KeeperError(f"the progress memory {path} cannot be opened: {error.strerror}") from None
+            raise KeeperError(
+                f"the shared memory for progress reports ({path}) cannot be opened: {error.strerror}"
+            ) from None
         self.memory = mmap.mmap(self._descriptor, 0)
 
     def mutex(self, rank: int) -> RobustMutex:
@@ -128,7 +130,7 @@ class ProgressWriter(_Slots):
         super().__init__(path)
         self._at = rank * _SLOT
         if self._at + _SLOT > len(self.memory):
-            raise KeeperError(f"the progress memory {path} has no slot for rank {rank}")
+            raise KeeperError(f"the shared memory for progress reports ({path}) has no slot for rank {rank}")
         try:
             self.mutex(rank).hold()
         except (OSError, AttributeError) as error:

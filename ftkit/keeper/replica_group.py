@@ -34,9 +34,9 @@ class ReplicaGroup:
     def joined(self, hello: msg.Hello) -> str | None:
         """Add a rank that has connected. Return an error message if the rank is invalid or a duplicate."""
         if not 0 <= hello.rank < self.size:
-            return f"rank {hello.rank} is outside the group's {self.size} ranks (group_world_size)"
+            return f"rank {hello.rank} is outside the valid range, because group_world_size is {self.size}"
         if hello.rank in self.hellos:
-            return f"rank {hello.rank} is connected already, from pid {self.hellos[hello.rank].pid}"
+            return f"rank {hello.rank} is already connected to the keeper (pid {self.hellos[hello.rank].pid})"
         self.hellos[hello.rank] = hello
         return None
 
