@@ -1,6 +1,6 @@
-"""Stream safetensors shards peer to peer.
+"""Transfer tensor states, such as model and optimizer state, directly between processes.
 
-`HTTPTransport` publishes the live state of a process and fetches the state of its peers. `encode` and
+`HTTPTransport` publishes the in-memory state of a process and fetches the state of its peers. `encode` and
 `decode` convert a state to a safetensors file and back. This package does not import `ftkit`.
 
     state/     converts a state to bytes and back

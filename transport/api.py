@@ -18,12 +18,15 @@ class SourceProgress:
     address: str
     bytes_received: int
     rate: float
-    """The recent rate over all connections in bytes per second; in the final report, the overall rate."""
+    """The source's recent transfer rate in bytes per second, summed over its connections.
+
+    In the final report, it is the average over the whole fetch.
+    """
     state: str
     """A description of the source's last activity."""
     failed: bool = False
     joiner: bool = False
-    """Whether this source is itself fetching the state, and serves the part that it has."""
+    """Whether this source is still fetching the state itself, and shares only the chunks it has so far."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,21 +35,24 @@ class Progress:
 
     version: str
     bytes_done: int
-    """The number of bytes that are in place and verified."""
+    """The number of bytes that have been verified and written to the destination tensors."""
     bytes_total: int
     num_sources: int
     """The number of sources that have not failed."""
     elapsed_s: float
-    """The seconds since the first source published the state."""
+    """The number of seconds since this fetch first found a source that has the state."""
     bytes_kept: int = 0
     """The part of `bytes_done` that was already present and did not have to be fetched."""
     rate: float = 0.0
-    """The recent rate in bytes per second; in the final report, the overall rate."""
+    """The recent transfer rate in bytes per second. In the final report, the average over the fetch."""
     sources: tuple[SourceProgress, ...] = ()
 
 
 class Transport(Protocol):
-    """Moves one state at a time from the processes that publish it to those that fetch it."""
+    """The interface for sending a state from the processes that publish it to those that fetch it.
+
+    A transport publishes one state at a time.
+    """
 
     @property
     def address(self) -> str:
@@ -54,11 +60,17 @@ class Transport(Protocol):
         ...
 
     def publish(self, version: str, state: object) -> None:
-        """Serve the memory of the state's live tensors, without a copy, until `withdraw`."""
+        """Make `state` available to peers under the name `version` until `withdraw` is called.
+
+        The tensors are not copied. Peers read their memory directly, so do not modify them before `withdraw`.
+        """
         ...
 
     def withdraw(self) -> None:
-        """Stop serving, and return when no peer reads the live memory any more. Idempotent."""
+        """Stop publishing the state, and wait until no peer is reading its tensors.
+
+        The tensors may be modified afterwards. Calling this method again has no effect.
+        """
         ...
 
     def fetch(

@@ -9,7 +9,7 @@ from typing import Final, TextIO
 from transport.api import Progress
 
 LINE_S: Final = 5.0
-"""The seconds between two lines when the output is not a terminal."""
+"""The number of seconds between two progress lines when the output is not a terminal."""
 
 
 def megabytes(count: float) -> str:
@@ -22,7 +22,7 @@ def megabytes(count: float) -> str:
 
 
 class Bar:
-    """A progress display that writes to a stream. Leaving its context ends the last line."""
+    """A progress bar that writes to a stream. As a context manager, it writes a final newline on exit."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream, self._tty = stream, stream.isatty()

@@ -11,7 +11,7 @@ import xxhash
 
 
 def deprecated(what: str, advice: str) -> None:
-    """Warn the caller of a deprecated function."""
+    """Issue a `DeprecationWarning` for `what`, attributed to the code that called the deprecated function."""
     warnings.warn(f"{what} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
 
 
@@ -30,7 +30,7 @@ class DeprecatedHTTPNames:
     """The deprecated attributes of `HTTPTransport`."""
 
     def warm_up(self) -> None:
-        """Do nothing; the call only made the first fetch a few milliseconds faster."""
+        """Do nothing. This deprecated method used to make the first fetch a few milliseconds faster."""
         deprecated("HTTPTransport.warm_up", "remove the call")
 
     def fetch_with(
@@ -44,7 +44,7 @@ class DeprecatedHTTPNames:
 
 
 class WrappingTransport:
-    """The deprecated form `DistributedTransport(HTTPTransport(...), timeout_s=...)`."""
+    """A mixin that supports the deprecated call `DistributedTransport(HTTPTransport(...), timeout_s=...)`."""
 
     def __init__(self, http: object = None, *, timeout_s: float = 30.0, **options: Any) -> None:
         """Take the keyword arguments of `HTTPTransport`; `http` and `timeout_s` are deprecated."""
@@ -62,7 +62,10 @@ class WrappingTransport:
         self._timeout_s = timeout_s
 
     def send(self: Any, publication: object, query: Mapping[str, str]) -> str:
-        """Begin to send a publication to the group member that a request names; return our rank as JSON."""
+        """Start sending a publication over the process group to the rank given in `query` (deprecated).
+
+        Return this process's rank as JSON.
+        """
         deprecated("DistributedTransport.send", "the server calls it by itself")
         rank = self._send(publication, query.get("group", ""), int(query["to"]), int(query["tag"]))
         if rank is None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 
 class TransportError(Exception):
-    """The root of all errors raised by `transport`."""
+    """The base class of all errors raised by `transport`."""
 
 
 class TransportAborted(TransportError):
@@ -41,7 +41,7 @@ class StateMismatch(TransportError):
 
 
 class SourceError(TransportError):
-    """No source could serve the state; `sources` maps each source to its failure."""
+    """No source could send the state. The attribute `sources` maps each address to why it failed."""
 
     def __init__(self, message: str, sources: Mapping[str, str] | None = None) -> None:
         super().__init__(message)

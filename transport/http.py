@@ -51,8 +51,8 @@ class HTTPTransport(DeprecatedHTTPNames):
         chunk_bytes: the number of bytes per checksum.
         stall_s: the seconds without data after which a source's byte range is reassigned to other sources.
         min_rate: the rate in bytes per second below which a warning names a source as slow; 0 disables it.
-        linger_s: the seconds after `withdraw` during which running fetches are still served, from a copy of
-            the data that they lack. With 0, no copy is made.
+        linger_s: how many seconds unfinished fetches may continue after `withdraw`. They read from a copy of
+            the data that they still need. With 0, no copy is made.
         same_host: whether processes of the same user on this host read each other's memory directly instead
             of using the network stack. This is not used with TLS.
         drain_s: without `linger_s`, the seconds that `withdraw` waits for running responses before it closes
@@ -101,7 +101,7 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._lock = threading.Lock()
         self._fetches: set[Fetch | ShardedFetch] = set()
         self._unwanted = ""
-        """The version that was aborted last; its fetch may not have started yet."""
+        """The version most recently passed to `abort`, so that a fetch of it that starts later fails too."""
         self._closed = False
         self._pool = ThreadPool()
         self._server = Server(
@@ -123,26 +123,31 @@ class HTTPTransport(DeprecatedHTTPNames):
         return self._address
 
     def publish(self, version: str, state: object, *, snapshot: bool = False) -> None:
-        """Serve the memory of the state's live tensors, without a copy, until `withdraw`.
+        """Make `state` available to peers under the name `version` until `withdraw` is called.
 
-        With `snapshot`, serve a copy instead, so that the tensors may change immediately. Later snapshots
-        reuse its buffer.
+        By default the tensors are not copied, so do not modify them before `withdraw`. With `snapshot=True`,
+        peers read a copy instead, and the tensors may be modified immediately. Later snapshots reuse the
+        buffer of that copy.
         """
         self._check_open()
         self.withdraw()
         self._put(encode(state, version=version, chunk_bytes=self._chunk_bytes), snapshot=snapshot)
 
     def publish_file(self, version: str, path: str | Path) -> None:
-        """Serve the tensors of a memory-mapped safetensors file until `withdraw`.
+        """Memory-map a safetensors file, and make its tensors available to peers until `withdraw`.
 
-        The file must not change in the meantime. The route `state.safetensors` returns it byte for byte.
+        The file must not change while it is published. The HTTP path `/v1/<version>/state.safetensors`
+        returns the file byte for byte.
         """
         self._check_open()
         self.withdraw()
         self._put(open_file(path, version=version, chunk_bytes=self._chunk_bytes))
 
     def publish_folder(self, version: str, path: str | Path) -> None:
-        """Serve the files of a folder and its subfolders until `withdraw`. They must not change meanwhile."""
+        """Make the files in a folder and its subfolders available to peers until `withdraw`.
+
+        The files must not change while they are published.
+        """
         self._check_open()
         self.withdraw()
         self._put(open_folder(path, version=version, chunk_bytes=self._chunk_bytes))
@@ -157,15 +162,16 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._board.put(Publication(encoded.manifest, memory, sender=self.sender))
 
     def withdraw(self, *, keep: bool = True) -> None:
-        """Stop serving, and return when no peer reads the live memory any more. Idempotent.
+        """Stop publishing the state, and wait until no peer is reading its tensors.
 
-        The data that a slow joiner still lacks is copied and served from the copy, so this does not wait for
-        the joiner. With `keep=False`, the joiner is disconnected instead.
+        This method does not wait for unfinished fetches. The data that they still need is copied, and they
+        continue from the copy. With `keep=False`, they are disconnected instead. Calling this method again
+        has no effect.
         """
         self._withdraw(whole=True, keep=keep)
 
     def _withdraw(self, *, whole: bool, keep: bool = True) -> None:
-        """Stop serving the chunks that a fetch has verified and, if `whole`, the published state too."""
+        """Stop sharing fetched chunks with other joiners. If `whole`, also withdraw the published state."""
         for publication in self._board.retire(whole=whole):
             may_linger = keep and self._linger_s > 0 and not self._closed and publication.whole
             if publication.withdraw(self._drain_s, keep=may_linger):
@@ -188,8 +194,10 @@ class HTTPTransport(DeprecatedHTTPNames):
     ) -> object:
         """Receive a state in place into the tensors of `into`, and return the whole state.
 
-        The fetch waits for a source that has not published yet, but not for a source that serves another
-        version. With `joiners`, a successful fetch keeps serving its data to them until `withdraw`.
+        The fetch waits for a source that has not published anything yet, but gives up on a source that has
+        published a different version. `joiners` lists the processes that fetch the same version at the same
+        time. If it is given, those processes can keep reading the fetched data from this process until
+        `withdraw` is called.
         """
         fetch = Fetch(
             sources,
@@ -221,11 +229,12 @@ class HTTPTransport(DeprecatedHTTPNames):
         deadline_s: float,
         progress: Callable[[Progress], None] | None = None,
     ) -> object:
-        """Receive the part of a sharded state that `into` holds, from whichever shards contain it.
+        """Receive this rank's part of a sharded state into `into`, resharding it if necessary.
 
-        `shards` has one list of sources for each rank of the source groups. DTensors (FSDP2) may be sharded
-        differently here than at the sources, or not at all. Only the bytes that this rank needs are fetched,
-        directly into place where they are contiguous. DTensors must already exist in `into`.
+        `shards` has one entry per rank of a source replica: the addresses of the processes that hold that
+        rank's shard. DTensors (FSDP2) may be sharded differently in `into` than at the sources, or may be
+        unsharded. Only the bytes that this rank needs are fetched, and contiguous slices are received
+        directly in place. DTensors must already exist in `into`.
         """
         fetch = ShardedFetch(
             shards,
@@ -250,7 +259,7 @@ class HTTPTransport(DeprecatedHTTPNames):
         )
 
     def _run(self, fetch: Fetch | ShardedFetch) -> object:
-        """Run a fetch, so that `abort` can find it."""
+        """Run a fetch and return its result, registering the fetch so that `abort` can stop it."""
         with self._lock:
             if self._closed:
                 raise TransportError("this transport is closed")

@@ -1,9 +1,9 @@
-"""Let a joiner read a source's memory directly when both run on the same host.
+"""Let a fetching process (a joiner) read a source's memory directly when both run on the same host.
 
-The joiner offers this with each range request. A local source responds with the addresses of the bytes
-instead of the bytes. The joiner reads them with `process_vm_readv`, which the kernel allows between processes
-of one user, so each byte is copied only once. The source keeps the memory unchanged until the joiner sends an
-empty line or the connection closes.
+With each range request, the joiner signals that it accepts memory addresses. A source on the same host then
+responds with the addresses of the bytes instead of the bytes. The joiner reads the bytes with
+`process_vm_readv`, which the kernel allows between processes of the same user, so each byte is copied only
+once. The source keeps the memory unchanged until the joiner sends an empty line or the connection closes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,11 @@ from transport import wire
 from transport.joiner.link import Garbled, Link, Lost, Reply
 
 MEMORY: Final = "x-memory"
-"""The HTTP header by which a request accepts memory addresses, and a response announces them."""
+"""The name of the HTTP header that negotiates direct memory reads.
+
+In a request, it means that the client accepts memory addresses. In a response, it means that the body
+contains addresses instead of data.
+"""
 DONE: Final = b"\r\n"
 MAX_PLACE: Final = 1 << 20
 _IOV: Final = 1024
@@ -33,7 +37,7 @@ Piece = tuple[int, int]
 
 
 def place_of(views: Iterable[memoryview]) -> bytes | None:
-    """Describe memory of this process as JSON, or return None if the description is too long."""
+    """Return JSON with this process's ID and the addresses of `views`, or None if the JSON is too long."""
     pieces = [_piece(view) for view in views]
     place = {"pid": os.getpid(), "pieces": pieces, "probe": [*_piece(_PROBE.data), _PROBE.tobytes().hex()]}
     raw = json.dumps(place).encode()
@@ -88,7 +92,10 @@ def rest_of(pieces: Sequence[Piece], nbytes: int) -> list[Piece]:
 
 
 class NearLink(Link):
-    """A link that reads a local source's memory where permitted, and otherwise uses the socket."""
+    """A connection that reads directly from the source's memory if the source is on the same host.
+
+    If direct reading is not possible or not permitted, the data is received over the socket.
+    """
 
     _asks = True
     _pid = 0

@@ -41,7 +41,7 @@ GREETING_S = 10.0
 _LENGTH: Final = struct.Struct("!I")
 _NONCE: Final = 32
 _PROVEN: Final = _NONCE + 32
-"""The offset of the hello, after the caller's nonce and proof."""
+"""The byte offset of the caller's identification (hello) in its first message, after nonce and proof."""
 _SLICE_S: Final = 0.02
 _SEND_S: Final = 10.0
 """The seconds after which a send fails if the peer accepts no data."""
@@ -59,7 +59,11 @@ _private: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def private(sock: Sock) -> Sock:
-    """Close this socket in forked children, since a surviving DataLoader worker would hide our exit."""
+    """Register a socket to be closed in forked child processes, and return the socket.
+
+    Otherwise a child that outlives this process, such as a DataLoader worker, would keep the connection open,
+    and the peer would not notice that this process has exited.
+    """
     _private.add(sock)
     return sock
 
@@ -96,9 +100,10 @@ def accept(listener: socket.socket) -> socket.socket | None:
 
 
 def dial(host: str, port: int, *, deadline: float, check: Callable[[], None] | None = None) -> socket.socket:
-    """Connect before the monotonic time `deadline`, calling `check` regularly; `check` may raise.
+    """Open a TCP connection and return its socket. `deadline` is a `time.monotonic()` value.
 
-    Raises OSError if the connection fails, and TimeoutError if the host does not respond.
+    While waiting, call `check` regularly; it may raise to cancel the attempt. Raise OSError if the connection
+    fails, and TimeoutError if the host does not respond before the deadline.
     """
     problem = OSError("the host name does not resolve to an address")
     begun = time.monotonic()
@@ -195,7 +200,10 @@ def take_frame(inbox: bytearray, limit: int) -> bytes | None:
 
 
 def prove(token: bytes, side: str, nonces: bytes, hello: bytes) -> bytes:
-    """Return one side's proof that it knows the token, valid for one connection and one hello."""
+    """Return the HMAC with which the client or the server (`side`) proves that it knows the token.
+
+    The HMAC covers the connection's nonces and the client's `hello` message, so it cannot be replayed.
+    """
     # Including the side prevents a peer from reflecting a proof.
     return hmac.digest(token, f"ftkit 2|{side}|".encode() + nonces + hello, "sha256")
 
@@ -278,7 +286,7 @@ class Peer:
     """A client that has connected to a `Server`."""
 
     def __init__(self, server: Server, sock: socket.socket, until: float) -> None:
-        """Start unauthenticated; the client must authenticate before the monotonic time `until`."""
+        """Create the record of a new client, which must authenticate before the monotonic time `until`."""
         self.sock, self.until = sock, until
         self.nonce, self.limit = os.urandom(_NONCE), MAX_GREETING
         self.inbox, self.outbox = bytearray(), bytearray()
@@ -302,11 +310,16 @@ def _ignore(peer: Peer, what: object) -> None:
 
 
 class Server:
-    """A server for clients that know its token. It runs in its own thread after `start`, or in `turn`.
+    """A message server that accepts only clients that know its token.
 
-    On that thread it calls `joined` with a new peer and its hello, `heard` with a peer and a message, and
-    `left` with a peer and the reason why its connection closed. If `joined` or `heard` raises one of
-    `BAD_MESSAGE`, the server closes that connection.
+    Either call `start` to run the server on a background thread, or call `turn` repeatedly to run it on the
+    calling thread. The server invokes three callbacks on the thread that runs it:
+
+    * `joined(peer, hello)` when a client has authenticated, with the client's identification message.
+    * `heard(peer, message)` for each message from a client.
+    * `left(peer, reason)` when a client's connection has closed.
+
+    If `joined` or `heard` raises one of the exceptions in `BAD_MESSAGE`, the server closes that connection.
     """
 
     def __init__(
@@ -327,7 +340,7 @@ class Server:
         self._listener = listen(host, port)
         self.port = int(self._listener.getsockname()[1])
         self.lock = threading.Condition()
-        """Guards the outboxes and sockets, and is notified when an outbox becomes empty."""
+        """The lock for the peers' sockets and send buffers. It is notified when a buffer empties."""
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._strangers: dict[Peer, None] = {}
@@ -336,7 +349,7 @@ class Server:
         self._closed = False
 
     def start(self, name: str) -> None:
-        """Serve on a thread of that name until `close`."""
+        """Run the server on a background thread called `name` until `close` is called."""
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._thread.start()
 
@@ -362,13 +375,13 @@ class Server:
             self._hang_up(oldest, "the client did not authenticate in time")
 
     def take(self, peer: Peer) -> socket.socket:
-        """Stop serving a peer, and return its socket to the caller."""
+        """Stop handling a peer's connection without closing it, and hand its socket to the caller."""
         with self.lock:
             self._selector.unregister(peer.sock)
         return peer.sock
 
     def flush(self, peer: Peer) -> None:
-        """Send as much of a peer's outbox as the socket accepts; the caller holds the lock."""
+        """Send as much of a peer's queued data as possible without blocking. The caller must hold `lock`."""
         if peer.sock.fileno() < 0:
             return
         try:

@@ -1,15 +1,17 @@
 """Transfer a whole state with send and receive on a `torch.distributed` process group instead of HTTP.
 
-The joiner asks one source over HTTP to send its state over the group. Large tensors are sent in place, and
-small tensors are copied so that they share a message. Like gradients, these bytes have no checksum and rely
-on TCP. They therefore come from a single source, since other sources may have diverged, and they are accepted
-only if the source kept its memory unchanged until the last byte.
+The fetching process (the joiner) asks one source over HTTP to send its state over the group. Large tensors
+are sent in place, and small tensors are packed together into shared messages. As with gradients, there is no
+checksum, and integrity relies on TCP. All bytes therefore come from a single source, because a different
+source might hold diverged data. The bytes are accepted only if the source confirms that its memory did not
+change during the transfer.
 
-Whatever the group does not deliver is fetched over HTTP with checksums. So are partial states, tensors on a
-device, and states that a source on this host can share directly (`near.py`). Nothing is pickled.
+Any data that the group fails to deliver is fetched over HTTP with checksums. The group is not used for
+partial states, for tensors on a device, or when the source is on the same host and its memory can be read
+directly (`near.py`). Nothing is pickled.
 
-The caller owns the group. It is aborted when an operation fails or is abandoned, because that operation could
-otherwise still write into memory.
+The caller owns the process group. This module aborts the group when an operation fails or is abandoned,
+because the operation could otherwise still write into memory later.
 """
 
 from __future__ import annotations
@@ -45,15 +47,18 @@ from transport.state.manifest import Manifest
 logger = logging.getLogger(__name__)
 
 LARGE: Final = 1 << 20
-"""The size in bytes from which a tensor is sent in messages of its own."""
+"""The minimum size in bytes of a tensor that is sent separately, not packed with other tensors."""
 SHARED: Final = 2 << 20
-"""The size in bytes of a message that several small tensors share."""
+"""The target size in bytes of a message into which several small tensors are packed."""
 MESSAGE: Final = 16 << 20
-"""The maximum size in bytes of a message with part of a large tensor."""
+"""The maximum size in bytes of one message when a large tensor is split into several messages."""
 UNDER_WAY: Final = 4
-"""The number of messages in flight: enough to keep the group busy, but few because copies use memory."""
+"""The maximum number of messages in flight at once.
+
+It is large enough to keep the process group busy, and small enough to limit the memory for temporary copies.
+"""
 MAX_STATES: Final = 1 << 10
-"""The number of states that one member may receive at once; each state has its own range of tags."""
+"""The maximum number of states that one rank may receive at once, each with its own message tags."""
 TAGS: Final = 1 << 20
 
 
@@ -110,7 +115,7 @@ class Group:
         return cls(group, name, rank=group.rank(), size=group.size(), abort=abort, timeout_s=timeout_s)
 
     def new_tag(self) -> int:
-        """Return the first tag for the messages of a state."""
+        """Reserve a range of message tags for the transfer of one state, and return the first tag."""
         return next(self._states) % MAX_STATES * TAGS
 
     def cut(self, why: str = "a pending message was abandoned") -> None:
@@ -166,16 +171,20 @@ class Group:
 
 
 class DistributedTransport(WrappingTransport, HTTPTransport):
-    """An `HTTPTransport` that receives whole states over a process group that it shares with the source."""
+    """An `HTTPTransport` that transfers whole states over a process group instead of HTTP when it can.
+
+    The sending process and the receiving process must both be members of the group.
+    """
 
     _group: Group | None = None
 
     def configure(
         self, group: Group | ProcessGroup | None, name: str = "", *, abort: Callable[[], None] | None = None
     ) -> None:
-        """Use this group from now on; with None, all bytes are sent over HTTP.
+        """Set the process group to use for later transfers. With None, all data is sent over HTTP.
 
-        Passing a torch process group with `name` and `abort` is deprecated in favor of `Group.of`.
+        Pass a `Group`, for example from `Group.of`. Passing a torch process group together with `name` and
+        `abort` is deprecated.
         """
         if not isinstance(group, Group | None):
             deprecated("configure(process_group, name)", "pass transport.pg.Group.of(process_group, name)")
@@ -187,9 +196,10 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         return settings if self._group is None else replace(settings, stream=partial(self._take, self._group))
 
     def _take(self, group: Group, context: FetchContext) -> Generator[int, None, None]:
-        """Receive the whole state from the reference source, and yield the size of each message.
+        """Receive the whole state over the process group, and yield the size of each message.
 
-        Yield nothing if the source cannot use the group, or if its memory can be read directly.
+        The sender is the source that sent the manifest. Yield nothing if that source cannot use the group, or
+        if its memory can be read directly.
         """
         manifest, _, destination = context.work
         assert context.reference is not None
@@ -282,14 +292,18 @@ def _tensor(view: memoryview) -> torch.Tensor:
 
 
 def _place(views: Sequence[memoryview]) -> torch.Tensor:
-    """Return the buffer for a message: its destination if that is contiguous, otherwise a temporary."""
+    """Return the tensor to receive a message into.
+
+    If the destination `views` are one contiguous range, the tensor shares their memory. Otherwise it is a
+    temporary buffer.
+    """
     if len(views) == 1:
         return _tensor(views[0])
     return torch.empty(sum(map(len, views)), dtype=torch.uint8, device="cpu")
 
 
 def _spread(received: torch.Tensor, views: Sequence[memoryview]) -> None:
-    """Copy a message that several tensors share to their destinations."""
+    """Copy a received message that packs several tensors into the memory of those tensors."""
     at = 0
     for view in views if len(views) > 1 else ():
         # torch would split this small copy among threads, which start late on a busy host.
@@ -298,7 +312,7 @@ def _spread(received: torch.Tensor, views: Sequence[memoryview]) -> None:
 
 
 def _gather(views: Iterable[memoryview]) -> torch.Tensor:
-    """Return a message as a tensor, which is a copy only if the memory is not contiguous."""
+    """Combine memory views into one tensor to send. The data is copied only if there are several views."""
     first, *others = views
     if not others:
         return _tensor(first)

@@ -1,10 +1,11 @@
-"""Keep idle daemon threads, so that a task starts without waiting for a new thread.
+"""Provide a pool of reusable daemon threads, so that starting a task does not wait for a new thread.
 
-`Thread.start` returns only when the thread runs, which takes about a millisecond on a busy CPU. Waking an
-idle thread does not block the caller.
+`Thread.start` blocks until the new thread runs, which takes about a millisecond on a busy CPU. Waking an idle
+thread does not block the caller.
 
-`concurrent.futures` is not suitable: at exit, the interpreter joins its threads before it runs the `atexit`
-handlers, such as the one of a `Manager`, that would stop their work.
+`concurrent.futures` is not suitable, because it could hang at exit. The interpreter joins the threads of an
+executor before it runs the `atexit` handlers, and it is those handlers (such as a `Manager`'s) that stop the
+tasks.
 """
 
 from __future__ import annotations

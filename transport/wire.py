@@ -22,7 +22,7 @@ TIMED_OUT: Final = (BlockingIOError, TimeoutError, ssl.SSLWantReadError, ssl.SSL
 
 
 class BadHead(ValueError):
-    """The head of a request or response is malformed or too long."""
+    """The first line or the headers of an HTTP request or response are malformed or too long."""
 
 
 class Stalled(Exception):
@@ -30,7 +30,10 @@ class Stalled(Exception):
 
 
 def parse_head(raw: bytes) -> tuple[str, dict[str, str]]:
-    """Split an HTTP head, without its empty line, into the first line and headers with lowercase names."""
+    """Parse the start of an HTTP message into its first line and a dict of headers with lowercase names.
+
+    `raw` must not include the empty line that ends the headers.
+    """
     lines = raw.decode("latin-1").split("\r\n")
     headers: dict[str, str] = {}
     for line in lines[1:]:
@@ -43,7 +46,7 @@ def parse_head(raw: bytes) -> tuple[str, dict[str, str]]:
 
 
 def format_head(first: str, headers: dict[str, str]) -> bytes:
-    """Return an HTTP head, including the empty line that terminates it."""
+    """Format the first line and the headers of an HTTP message, followed by the terminating empty line."""
     return "\r\n".join([first, *(f"{k}: {v}" for k, v in headers.items()), "", ""]).encode("latin-1")
 
 
@@ -63,7 +66,7 @@ def set_local_options(sock: socket.socket) -> None:
 
 
 def send_some(sock: socket.socket, views: Sequence[memoryview]) -> int:
-    """Send what the peer accepts within the socket's send timeout, and return the number of bytes."""
+    """Send as much data as possible within the socket's send timeout; return the number of bytes sent."""
     try:
         return sock.sendmsg(views)
     except TIMED_OUT:
@@ -108,9 +111,10 @@ def advance(views: Sequence[memoryview], n: int) -> list[memoryview]:
 
 
 def recv_views(sock: socket.socket, views: Sequence[memoryview]) -> int:
-    """Fill the views as far as data arrives in time, and return the number of bytes (0 at EOF).
+    """Receive data into the views in order, and return the number of bytes received (0 at EOF).
 
-    Raises one of `TIMED_OUT` if nothing arrives within the receive timeout.
+    The call returns when the views are full or the socket's receive timeout expires, and may return earlier
+    with TLS. If no data arrives before the timeout, it raises one of the exceptions in `TIMED_OUT`.
     """
     if isinstance(sock, ssl.SSLSocket):
         return sock.recv_into(views[0])

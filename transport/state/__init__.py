@@ -1,1 +1,4 @@
-"""Convert a state to named tensors and bytes, and write received bytes into tensors, without sockets."""
+"""Convert a state to named tensors and bytes, and write received bytes back into tensors.
+
+This package does no networking.
+"""

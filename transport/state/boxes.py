@@ -24,7 +24,7 @@ class Box:
         return math.prod(self.shape)
 
     def within(self, outer: Box) -> tuple[slice, ...]:
-        """Return the slices that select this box within a box that contains it."""
+        """Return the slices that index this box in a tensor that holds only the enclosing box `outer`."""
         return tuple(
             slice(a - b, a - b + n) for a, b, n in zip(self.offset, outer.offset, self.shape, strict=True)
         )
@@ -39,10 +39,11 @@ def intersect(a: Box, b: Box) -> Box | None:
 
 
 def cover(wanted: Box, held: Sequence[Box], prefer: int) -> list[tuple[int, Box]] | None:
-    """Return which part of the `wanted` box to take from which of the `held` boxes.
+    """Work out how to assemble the `wanted` box from the `held` boxes.
 
-    Among identical boxes, choose the first one at or after index `prefer`, so that different ranks ask
-    different sources. Return None if the held boxes leave a gap or partly overlap.
+    Return pairs of an index into `held` and the part to take from that box. If several held boxes are
+    identical, the first one at or after index `prefer` is used, so that different ranks ask different
+    sources. Return None if the held boxes leave a gap or partly overlap.
     """
     if not wanted.size:
         return []

@@ -1,7 +1,7 @@
-"""Take sparse tensors, quantized tensors and tensor subclasses apart into dense tensors, and rebuild them.
+"""Split sparse tensors, quantized tensors and tensor subclasses into dense tensors, and rebuild them.
 
-A subclass that wraps other tensors (`__tensor_flatten__`) can only be received into an existing instance,
-because creating one would mean running code that the sender has named.
+A tensor subclass that wraps other tensors (one with `__tensor_flatten__`) can only be received into an
+existing instance. Creating a new instance would require running code chosen by the sender, which is unsafe.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from transport.errors import MalformedState, UnsupportedState
 
 TAG: Final = "parts"
-"""In the skeleton, `[TAG, kind, details, {name: tensor}]` stands for such a tensor."""
+"""The tag that marks a sparse, quantized or subclass tensor in the JSON description of a state.
+
+Such a tensor is encoded as `[TAG, kind, details, {name: tensor}]`.
+"""
 
 SUBCLASS: Final = "subclass"
 
@@ -31,13 +34,16 @@ _KINDS: Final = {layout: kind for kind, layout in _LAYOUTS.items()}
 
 
 class InPlace(NamedTuple):
-    """A marker that replaces the first part of a tensor subclass in the list of received tensors."""
+    """A marker for a tensor subclass instance whose inner tensors were received in place.
+
+    In the list of received tensors, the marker takes the position of the first inner tensor.
+    """
 
     tensor: torch.Tensor
 
 
 def kind_of(tensor: torch.Tensor) -> str | None:
-    """Return the kind of a tensor that consists of parts, or None for any other tensor."""
+    """Return the kind of a sparse, quantized or wrapper-subclass tensor, or None for any other tensor."""
     if isinstance(tensor, DTensor) or tensor.is_nested:
         return None
     if type(tensor) is not torch.Tensor and is_traceable_wrapper_subclass(tensor):
@@ -46,7 +52,7 @@ def kind_of(tensor: torch.Tensor) -> str | None:
 
 
 def take_apart(tensor: Any, kind: str, path: str) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-    """Return a tensor's details as JSON values, and its parts by name."""
+    """Split a tensor into JSON-compatible metadata and a dict of its component tensors."""
     shape = list(tensor.shape)
     if kind == SUBCLASS:
         parts = {name: getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]}

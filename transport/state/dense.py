@@ -1,7 +1,8 @@
 """Convert between the layout in which a state is sent and the layout of a safetensors file.
 
-A state is sent as it lies in memory: tied tensors share a block, and a transposed tensor keeps its strides.
-The safetensors format has neither, so a file stores each tensor separately and in row-major order ("dense").
+A state is sent in its memory layout: tied tensors share one block of bytes, and a transposed tensor keeps its
+strides. The safetensors format supports neither shared memory nor strides, so a file stores each tensor
+separately and in row-major order. This module calls the file layout "dense".
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ from transport.state.manifest import Block, Manifest, TensorEntry
 from transport.state.tensors import is_gapless
 
 Read = Callable[[int, int], Iterable[memoryview]]
-"""A function that yields a byte range of the data section as it is sent."""
+"""A function that takes a start and an end offset, and yields those bytes of a state in memory layout."""
 
 
 def is_dense(manifest: Manifest) -> bool:
-    """Return whether each block is exactly one row-major tensor, so that both layouts are the same."""
+    """Return whether the state's memory layout is already the layout of a safetensors file.
+
+    That is the case if every block of bytes holds exactly one row-major tensor.
+    """
     return sorted(entry.block for entry in manifest.tensors) == list(range(len(manifest.blocks))) and all(
         entry.stride is None and _nbytes(entry) == manifest.blocks[entry.block].nbytes
         for entry in manifest.tensors
@@ -30,7 +34,7 @@ def is_dense(manifest: Manifest) -> bool:
 
 
 def places(manifest: Manifest) -> list[tuple[TensorEntry, Block]]:
-    """Return each tensor with its byte range in the data section of the file, in the order of the file."""
+    """Return each tensor with its byte range in the safetensors file's data, in file order."""
     if is_dense(manifest):
         return [(e, manifest.blocks[e.block]) for e in sorted(manifest.tensors, key=lambda e: e.block)]
     found, end = [], 0
@@ -63,7 +67,7 @@ def read_dense(manifest: Manifest, read: Read, start: int, end: int) -> Iterator
 
 
 def from_dense(manifest: Manifest, content: memoryview) -> memoryview:
-    """Return the data section as it is sent, rebuilt from the data section of a file."""
+    """Convert the tensor data of a safetensors file back to the memory layout that `manifest` describes."""
     if manifest.size > len(content):
         raise MalformedState("the file's tensors do not fill the memory that its manifest describes")
     data = bytearray(manifest.size)
@@ -81,7 +85,7 @@ def _nbytes(entry: TensorEntry) -> int:
 
 
 def _elements(entry: TensorEntry, data: bytearray, offset: int) -> npt.NDArray[np.generic]:
-    """Return a view of a tensor's elements as raw values. It omits dimensions of size one."""
+    """Return a numpy view of a tensor's elements as raw bits, without the dimensions of size one."""
     size = ITEMSIZES[entry.dtype]
     dims = [(n, stride * size) for n, stride in zip(entry.shape, entry.strides, strict=True) if n != 1]
     kind = np.dtype(f"u{size}" if size <= 8 else f"V{size}")

@@ -1,9 +1,12 @@
 """Decide where each received byte goes, and rebuild the state from the received bytes.
 
-A `Destination` is built from a manifest and the state to receive into. If the two do not match, it raises
-before anything is written. A block that has the same layout as at the source is received directly into the
-tensors' memory. A block with other strides goes through a host buffer that lives until the block is complete.
-A block on a device goes chunk by chunk through a ring of host buffers.
+A `Destination` is built from a manifest and the local state to receive into. If the two do not match, the
+constructor raises before anything is written. Each block (a contiguous range of the sent bytes) is received
+in one of three ways:
+
+* If the local tensors have the same layout as at the source, directly into their memory.
+* If the local tensors have different strides, into a host buffer that is copied when it is complete.
+* If the local tensors are on a device, chunk by chunk through a small pool of host buffers.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ from transport.state.tree import Leaf, unflatten
 
 @dataclass(slots=True)
 class _Home:
-    """The memory that receives a block, and the work to do once the block is complete."""
+    """The memory that receives one block of bytes, and the tensors to fill when the block is complete."""
 
     block: Block
     memory: torch.Tensor
@@ -43,16 +46,16 @@ class _Home:
     missing: int
     copies: list[tuple[TensorEntry, torch.Tensor]] = field(default_factory=list)
     late: list[int] = field(default_factory=list)
-    """The indices of tensors that did not exist here; they become views of the memory."""
+    """The indices of the tensors that do not exist locally and will be created as views of `memory`."""
     view: memoryview | None = field(init=False)
-    """The memory for sockets to write to; None on a device, where verified chunks are copied instead."""
+    """A view of `memory` that a socket can write to, or None if `memory` is on a device."""
 
     def __post_init__(self) -> None:
         self.view = None if on_device(self.memory) else memory_view(self.memory)
 
 
 class Destination:
-    """The memory for all bytes of one data section. It is thread safe after construction."""
+    """The memory into which a state's bytes are received. It is thread safe after construction."""
 
     @torch.no_grad()
     def __init__(self, manifest: Manifest, into: object) -> None:
@@ -93,12 +96,12 @@ class Destination:
         return ((self._homes[i], low, high) for i, low, high in find(self.manifest.blocks, start, end))
 
     def in_place(self, start: int, end: int) -> bool:
-        """Return True if these bytes stay where they are received, and are not staged for a device."""
+        """Return True if bytes `start` to `end` go to host memory, without being staged for a device."""
         return all(home.view is not None for home, _, _ in self._pieces(start, end))
 
     @torch.no_grad()
     def accept(self, start: int, end: int) -> None:
-        """Record that a chunk has arrived and is verified; each chunk is accepted once."""
+        """Record that the chunk at bytes `start` to `end` is received and verified. Call once per chunk."""
         places = [
             (home.memory[low:high], home.block.offset + low - start)
             for home, low, high in self._pieces(start, end)
@@ -145,7 +148,7 @@ class Destination:
         return _Home(block, memory, block.nbytes, copies, absent)
 
     def _device_for(self, entry: TensorEntry) -> torch.device:
-        """Return the device for a new tensor, of the same type as its device at the source."""
+        """Choose the device for a newly allocated tensor, based on the tensor's device at the source."""
         if entry.device == "cpu":
             return torch.device("cpu")
         if self._device is not None:
@@ -157,7 +160,11 @@ class Destination:
     def _direct(
         self, block: Block, present: list[tuple[int, torch.Tensor]]
     ) -> tuple[torch.Tensor, set[int]] | None:
-        """Find tensors of `into` that have exactly the block's layout and cover all of it."""
+        """Find existing tensors into whose memory a block of bytes can be received directly.
+
+        The tensors must have exactly the block's layout and cover all of it. Return their memory and their
+        indices, or None if there are no such tensors.
+        """
         entries = self.manifest.tensors
         if len(present) == 1:  # the common case
             ((index, tensor),) = present
@@ -184,7 +191,10 @@ def _view(memory: torch.Tensor, entry: TensorEntry) -> torch.Tensor:
 
 
 def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
-    """Raise if two tensors share memory here but not at the source, because one would overwrite the other."""
+    """Raise if local tensors share memory although the source's corresponding tensors do not.
+
+    Receiving one such tensor would overwrite the other.
+    """
     leaves: list[Leaf] = []
     blocks: list[int] = []
     for entry, target in zip(manifest.tensors, targets, strict=True):

@@ -1,7 +1,7 @@
-"""Name the dtypes in manifests and in safetensors files.
+"""Map torch dtypes to the names that manifests and safetensors files use for them.
 
-A dtype for which safetensors has no code is stored as bytes (`U8`) in the file, and the manifest has its real
-name.
+If safetensors does not support a dtype, the file stores the tensor as bytes (`U8`), and the manifest records
+the real dtype.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ CODES: Final = {
     "complex128": None,
     "float4_e2m1fn_x2": None,
 }
-"""Maps a name in a manifest to its safetensors code, or to None if that format has no code for it."""
+"""Maps each dtype name to its safetensors code, or to None if safetensors does not support the dtype."""
 
 DTYPES: Final[dict[str, torch.dtype]] = {
     name: getattr(torch, name) for name in CODES if isinstance(getattr(torch, name, None), torch.dtype)
 }
-"""Maps a name in a manifest to its dtype, for the dtypes that this torch release has."""
+"""Maps each dtype name to the torch dtype, for the dtypes that the installed torch version supports."""
 
 NAMES: Final[dict[torch.dtype, str]] = {dtype: name for name, dtype in DTYPES.items()}
 

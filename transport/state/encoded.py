@@ -1,7 +1,8 @@
 """Describe a state without copying it, and write it to or read it from a safetensors file.
 
-`encode` copies nothing except tensors with gaps, and `Encoded.views` yields the live memory of any range of
-the data section. A file stores the tensors in the layout of `dense.py`. This module uses no sockets.
+`encode` copies only tensors that have gaps between their elements. `Encoded.views` yields any byte range of
+the encoded state directly from the tensors' memory. A file stores each tensor separately and in row-major
+order; see `dense.py`. This module uses no sockets.
 """
 
 from __future__ import annotations
@@ -37,16 +38,19 @@ PAGE: Final = 4096
 """The page size in bytes. The header is padded so that the data section is page-aligned."""
 
 MANIFEST_KEY: Final = "ftkit.manifest"
-"""The entry of the file's `__metadata__` from which the exact state is rebuilt."""
+"""The key in a safetensors file's `__metadata__` that holds the manifest for rebuilding the state."""
 CONVERTED_KEY: Final = "ftkit.manifest.converted"
-"""The entry that replaces `MANIFEST_KEY` if the file's data was converted from the manifest's layout.
+"""The metadata key that replaces `MANIFEST_KEY` if tied or strided tensors were rearranged for the file.
 
-Earlier releases do not know it, so they refuse such a file instead of misreading it.
+Earlier releases do not know this key, so they reject such a file instead of misreading it.
 """
 
 
 class Encoded(DeprecatedEncodedNames):
-    """An encoded state. It shares memory with the live tensors, so it is valid only until they change."""
+    """A state encoded as a manifest and a sequence of bytes.
+
+    The bytes share memory with the original tensors, so the object is valid only until those tensors change.
+    """
 
     def __init__(self, manifest: Manifest, memories: list[torch.Tensor]) -> None:
         self.manifest = manifest
@@ -65,9 +69,10 @@ class Encoded(DeprecatedEncodedNames):
         return file_header(self.manifest)
 
     def views(self, start: int, end: int, reader: object = None) -> Iterator[memoryview]:
-        """Yield the memory of bytes `start` to `end` of the data section, in order.
+        """Yield bytes `start` to `end` of the encoded tensor data as memoryviews, in order.
 
-        Memory of a device is read in pieces, each of which is valid until this thread asks for another.
+        Device memory is copied to the host in pieces. Each piece is valid only until the same thread requests
+        the next piece.
         """
         if reader is not None:
             deprecated("the reader of Encoded.views", "each thread has its own staging buffers")

@@ -27,9 +27,15 @@ from transport.state.manifest import DEFAULT_CHUNK, Block, Manifest, TensorEntry
 from transport.state.tensors import memory_view
 
 SKIPPED: Final = (".git", ".cache")
-"""The subfolders in which git and huggingface_hub keep their own copies and credentials."""
+"""The names of the subfolders that are never published.
+
+Git and huggingface_hub keep duplicates of the files, and credentials, in these subfolders.
+"""
 SMALL: Final = 1 << 20
-"""Smaller files are held in memory, because each mapped file occupies a file descriptor."""
+"""The size in bytes below which a file is read into memory instead of being memory-mapped.
+
+Each memory-mapped file occupies a file descriptor.
+"""
 
 
 def open_folder(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUNK) -> Encoded:
@@ -81,10 +87,11 @@ def _check_name(name: str) -> None:
 
 
 class FolderSink:
-    """A folder that is being received, and whose files appear only when all of them are complete.
+    """A folder that is being downloaded. Its files appear only when all of them are complete.
 
-    The folder must be new or empty, so that the files of two models never mix and no link is followed.
-    Use it as a context manager. Leaving the block without calling `commit` deletes the partial files.
+    The folder must be new or empty. This prevents mixing the files of two models, and prevents writing
+    through an existing symbolic link. Use the object as a context manager. Leaving the block without calling
+    `commit` deletes the partial files.
     """
 
     def __init__(self, path: str | Path) -> None:

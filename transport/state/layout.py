@@ -1,8 +1,8 @@
-"""Decide where each tensor's bytes are stored in the data section.
+"""Decide where each tensor's bytes are placed in the byte sequence that is sent for a state.
 
-Tensors that share memory become views of one block, so shared bytes are sent once. Memory that no tensor
-refers to is never sent. Equal states get equal layouts, because the order of the blocks depends only on
-dtypes and names.
+The sequence consists of contiguous blocks. Tensors that share memory become views of one block, so shared
+bytes are sent once. Parts of a storage that no tensor refers to are never sent. Equal states get equal
+layouts, because the order of the blocks depends only on dtypes and tensor names.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from transport.state.tensors import (
 from transport.state.tree import Leaf
 
 Geometry = tuple[int, torch.dtype, tuple[int, ...], tuple[int, ...]]
-"""The offset in bytes, the dtype, the shape, and the strides in elements."""
+"""A tensor's position in its storage: offset in bytes, dtype, shape, and strides in elements."""
 
 
 @dataclass(slots=True)
 class _View:
-    """A leaf with its span of bytes in its storage."""
+    """One tensor of a state, and the byte range `low` to `high` that it spans in its storage."""
 
     index: int
     leaf: Leaf
@@ -46,7 +46,7 @@ class _View:
 
 @dataclass(slots=True)
 class _Group:
-    """The views that form one block, and the block's memory."""
+    """Tensors that are sent together as one contiguous block of bytes, and the memory of that block."""
 
     views: list[_View]
     memory: torch.Tensor  # flat uint8
@@ -54,9 +54,10 @@ class _Group:
 
 
 def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], list[TensorEntry]]:
-    """Return the blocks, their memory as flat uint8 tensors, and the leaves as views of the blocks.
+    """Arrange a state's tensors (`leaves`) into contiguous blocks of bytes.
 
-    Only tensors with gaps between their elements are copied.
+    Return the blocks, the memory of each block as a flat uint8 tensor, and one entry per tensor that locates
+    the tensor in its block. Only tensors with gaps between their elements are copied.
     """
     groups = sorted(_group(leaves), key=lambda g: (-g.align, min(view.leaf.path for view in g.views)))
     blocks: list[Block] = []
@@ -91,7 +92,7 @@ def _group(leaves: Sequence[Leaf]) -> list[_Group]:
 
 
 def overlapping(leaves: Sequence[Leaf]) -> Iterator[list[_View]]:
-    """Yield groups of leaves whose memory spans overlap; empty leaves are left out."""
+    """Yield groups of tensors whose byte ranges in a storage overlap. Empty tensors are skipped."""
     storages: defaultdict[tuple[torch.device, int], list[_View]] = defaultdict(list)
     for index, leaf in enumerate(leaves):
         tensor = leaf.tensor
@@ -134,7 +135,7 @@ def _pack(views: list[_View]) -> list[_Group]:
 
 
 def _dense(views: list[_View]) -> _Group:
-    """Copy the elements of a tensor that has gaps; the views are aliases of that tensor."""
+    """Make a contiguous copy of a tensor that has gaps. All `views` are aliases of that one tensor."""
     tensor = views[0].leaf.tensor.contiguous()
     memory = memory_of(tensor)
     copies = [_View(view.index, replace(view.leaf, tensor=tensor), 0, memory.numel()) for view in views]

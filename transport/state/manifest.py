@@ -1,8 +1,12 @@
 """Define the manifest, which describes a published state, and validate manifests from other processes.
 
-A manifest is sent before the data. It describes the data section (consecutive blocks of bytes), the tensors
-as strided views of these blocks (so that aliases and views of one storage are sent once), and the skeleton
-(the state's nested structure without its tensors). This module uses no sockets and no tensor memory.
+A manifest is sent before the data, and describes three things:
+
+* The data section, which is all of the state's tensor bytes, as a sequence of contiguous blocks.
+* The tensors, each as a strided view of a block. Tensors that share a storage are thus sent only once.
+* The skeleton, which is the state's nested structure with placeholders for the tensors.
+
+This module uses no sockets and no tensor memory.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
-    """A tensor as a strided view of a block."""
+    """The description of one tensor in a manifest, as a strided view of a block of the state's bytes."""
 
     name: str
     dtype: str
@@ -66,12 +70,12 @@ class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that a joiner needs to know before it can receive a state in place."""
+    """The description of a published state that a receiver needs before it can fetch the state's bytes."""
 
     format: int = FORMAT
     version: str = ""
     shard: str = "state"
-    """An unused field that remains for programs that read the manifests of the first release."""
+    """An unused field, kept for compatibility with programs that read the first release's manifests."""
     size: int
     """The number of bytes in the data section."""
     chunk: int
@@ -82,7 +86,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     blocks: list[Block]
     tensors: list[TensorEntry]
     tree: Any
-    """The skeleton of the state; `["T", i]` in it stands for `tensors[i]`."""
+    """The state's nested structure as JSON values, in which `["T", i]` stands for `tensors[i]`."""
     hashes: str | None = None
     """The concatenated checksums of all chunks in hexadecimal, or None if they are not computed yet."""
     file_header: str | None = None
@@ -97,7 +101,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find(blocks: Sequence[Block], start: int, end: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the index of each block that overlaps bytes `start` to `end`, and the overlap's range in it."""
+    """Yield `(index, low, high)` for each block that overlaps bytes `start` to `end`.
+
+    `low` and `high` delimit the overlap, relative to the start of the block.
+    """
     number = bisect.bisect_right(blocks, start, key=lambda block: block.offset) - 1
     while start < end:
         block = blocks[number]
@@ -124,7 +131,10 @@ def describe(
     tree: object,
     file_header: str | None = None,
 ) -> Manifest:
-    """Return the manifest of a layout. Its digest does not depend on the order of tensors in the tree."""
+    """Build a manifest from a state's blocks, tensors and nested structure (`tree`).
+
+    The manifest's layout digest (`etag`) does not depend on the order of the tensors in `tree`.
+    """
     table = sorted(tensors, key=lambda entry: entry.name)
     return Manifest(
         version=version,
@@ -156,7 +166,10 @@ def parse(raw: bytes | bytearray | memoryview) -> Manifest:
 
 
 def check(manifest: Manifest) -> None:
-    """Raise `MalformedState` unless the blocks tile the data section and every tensor fits in its block."""
+    """Raise `MalformedState` if a manifest is inconsistent.
+
+    The blocks must cover the data without gaps or overlaps, and every tensor must fit in its block.
+    """
     if manifest.format != FORMAT or manifest.algo != ALGORITHM:
         raise MalformedState(
             f"the manifest has format {manifest.format} with {manifest.algo}, but this version of the "
@@ -205,7 +218,7 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
 
 
 def _check_tree(manifest: Manifest) -> None:
-    """Raise `MalformedState` unless each tensor appears in the skeleton exactly once."""
+    """Raise `MalformedState` unless `manifest.tree` refers to each tensor exactly once."""
     seen = bytearray(len(manifest.tensors))
     stack: list[Any] = [manifest.tree]
     while stack:

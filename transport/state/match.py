@@ -1,12 +1,14 @@
-"""Compare the state that a manifest describes with the state to receive into.
+"""Compare the state that a manifest describes with the local state to receive into (`into`).
 
-This module decides which tensors are received in place and which are allocated, and it names the first
-mismatch. It writes nothing.
+This module decides which tensors are received in place and which are allocated, and it reports the first
+mismatch. It writes nothing. The rules are:
 
-A tensor that exists on both sides must have the same shape and dtype. A tensor that only the source has is
-allocated. A tensor that only `into` has is an error if it is in a dict with string keys that is not empty at
-the source, which indicates another model. Elsewhere it is dropped, like optimizer state that the source has
-not created. Values other than tensors are taken from the source.
+* A tensor that exists on both sides must have the same shape and dtype.
+* A tensor that only the source has is allocated.
+* A tensor that only `into` has is an error if it is in a dict with string keys and the source's dict is
+  not empty, because that suggests a different model. Any other such tensor is left out of the result.
+  An example is optimizer state that the source has not created yet.
+* Values other than tensors are taken from the source.
 """
 
 from __future__ import annotations
@@ -41,11 +43,11 @@ class Target:
     result: object = None
     """The value that appears in the received state."""
     finish: Callable[[torch.Tensor], object] = field(default=lambda tensor: tensor)
-    """Builds that value from newly allocated memory."""
+    """A function that builds the value for the received state from newly allocated, filled memory."""
     box: Box | None = None
-    """The slice of the global tensor that the memory holds, if it may differ from the source's slice."""
+    """The slice of the global tensor that `memory` holds. It is set only when resharding."""
     dist: DistSpec | None = None
-    """The distribution of the DTensor that has to be created."""
+    """The shape and placements of the DTensor to create, if the DTensor does not exist locally."""
 
 
 def _array(dtype: np.dtype[Any], shape: tuple[int, ...], tensor: torch.Tensor) -> object:
@@ -63,14 +65,14 @@ def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
 
 _MISSING: Final = object()
 _DICTS: Final = {"d": 1, "od": 2, "dd": 2, "c": 1}
-"""For each tag, the index in the array at which its keys and items begin."""
+"""Maps the tag of each encoded dict type to the list index at which its keys and values begin."""
 _LISTS: Final = {"l": 1, "t": 1, "q": 2}
 
 
 def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Target]:
-    """Return a target for each tensor of the manifest, or raise `StateMismatch`.
+    """Decide where to receive each tensor of the manifest; raise `StateMismatch` if `into` does not fit.
 
-    With `boxes`, the local tensors may be other slices of the global tensors than those in the manifest.
+    If `boxes` is true, the local tensors may be sharded differently from the tensors in the manifest.
     """
     matcher = _Matcher(manifest, boxes=boxes)
     try:
@@ -114,7 +116,10 @@ class _Matcher:
             self._no_tensor(node, value, path)
 
     def _composite(self, node: list[Any], value: object, path: str, depth: int) -> None:
-        """Receive a tensor subclass into the existing one's parts; allocate sparse and quantized tensors."""
+        """Match the inner tensors of a tensor subclass against those of the existing local instance.
+
+        Sparse and quantized tensors need no matching, because they are always newly allocated.
+        """
         _, kind, details, nodes = node
         if kind != composite.SUBCLASS:
             return
@@ -195,7 +200,10 @@ class _Matcher:
         target.finish = partial(_array, dtype, shape)
 
     def make_missing(self) -> None:
-        """Create missing DTensors on the mesh of an existing DTensor with the same placements."""
+        """Arrange for each missing DTensor to be created on the mesh of a similar existing DTensor.
+
+        The existing DTensor must have the same mesh shape and placements.
+        """
         for entry, target in zip(self._manifest.tensors, self.targets, strict=True):
             if target.dist is not None:
                 like = self._dtensors.get((target.dist.mesh_shape, target.dist.placements))

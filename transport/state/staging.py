@@ -1,8 +1,9 @@
-"""Move bytes between a device and host memory that sockets can read and write.
+"""Copy bytes between device memory and host buffers that sockets can read and write.
 
-Both directions use a few pinned buffers, so the extra memory does not grow with the state. The thread that
-sends or receives a piece also copies it: the copy takes a small part of its time, and several threads work in
-parallel. This module sees tensors only as flat uint8 memory, and is not used for CPU tensors.
+Both directions use a few pinned buffers, so the extra memory does not grow with the size of the state. There
+is no separate copying thread: the thread that sends or receives a piece also copies it. Copying is fast
+compared with the network transfer, and several such threads run in parallel. This module handles only flat
+uint8 tensors, and is not used for CPU tensors.
 """
 
 from __future__ import annotations
@@ -17,13 +18,16 @@ from transport.state.tensors import memory_view
 
 PIECE: Final = 8 << 20
 RING: Final = 16
-"""The number of buffers in a ring: one per stream of a fetch, and a few for chunks awaiting a checksum."""
+"""The normal maximum number of host buffers that one fetch uses for copies to a device.
+
+It allows one buffer per connection, plus a few for chunks that are waiting for their checksums.
+"""
 PATIENCE_S: Final = 0.1
-"""How long to wait for a buffer when all are held by chunks that are incomplete or unverified."""
+"""The number of seconds to wait for a free host buffer before allocating an extra one."""
 
 
 def on_device(memory: torch.Tensor) -> bool:
-    """Return True if sockets cannot read and write this memory."""
+    """Return True if the tensor is not on the CPU, so that sockets cannot access its memory directly."""
     return memory.device.type != "cpu"
 
 
@@ -49,11 +53,11 @@ def read_device(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryvie
 
 
 class Ring:
-    """The host buffers through which the chunks of one fetch reach a device. The class is thread safe.
+    """A thread-safe pool of host buffers in which received chunks are staged for copying to a device.
 
-    A chunk holds a buffer from its first byte until it is verified and copied. If all buffers are in use,
-    their chunks may be waiting for bytes or checksums from the very stream that needs a buffer. That stream
-    therefore gets an extra buffer after a short wait.
+    A chunk occupies a buffer from its first byte until it has been verified and copied. If all buffers are
+    occupied, waiting for one could deadlock, because the chunks in them may need data from the waiting
+    thread. After a short wait, the pool therefore allocates an extra buffer.
     """
 
     def __init__(self, nbytes: int) -> None:
@@ -65,7 +69,7 @@ class Ring:
         self.num_buffers = 0
 
     def buffer(self, chunk: int) -> torch.Tensor:
-        """Return the buffer of a chunk, which the chunk keeps until `leave`."""
+        """Return the host buffer for a chunk. The buffer stays reserved until `leave` is called."""
         with self._changed:
             self._changed.wait_for(
                 lambda: chunk in self._held or self._free or self.num_buffers < RING, PATIENCE_S

@@ -1,6 +1,6 @@
-"""View a tensor as memory: its local part, its span in the storage, and its bytes.
+"""Access the raw memory of tensors: a DTensor's local shard, a tensor's storage range and its bytes.
 
-This module decides which tensors have memory that can be sent. It knows no file format and no sockets.
+This module decides which kinds of tensors can be sent. It does not depend on any file format or on sockets.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from transport.errors import UnsupportedState
 
 
 class DistSpec(msgspec.Struct, frozen=True, array_like=True):
-    """The distribution of a DTensor. Only its local shard is sent."""
+    """The global shape, strides, placements and mesh shape of a DTensor whose local shard is sent."""
 
     shape: tuple[int, ...]
     stride: tuple[int, ...]
@@ -31,7 +31,7 @@ class DistSpec(msgspec.Struct, frozen=True, array_like=True):
 
 
 def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec | None]:
-    """Return the strided memory behind a tensor, detached, and its distribution if it is a DTensor."""
+    """Return a tensor's local data as a plain detached tensor, and its `DistSpec` (None if not a DTensor)."""
     dist = None
     if isinstance(value, DTensor):
         dist = dist_spec(value)
@@ -68,10 +68,10 @@ def dist_spec(value: DTensor) -> DistSpec:
 
 
 def _is_one_run(value: DTensor, at: int) -> bool:
-    """Return True if a strided shard is in fact one contiguous range of rows.
+    """Return True if placement `at` is a `_StridedShard` whose local shard is one contiguous slice.
 
-    That is the case with FSDP over tensor parallelism: torch lists the mesh's dimensions from outermost to
-    innermost, although the inner one shards first.
+    This happens when FSDP is applied on top of tensor parallelism. The tensor is then sharded over the inner
+    mesh dimension first, although torch lists the mesh dimensions from outermost to innermost.
     """
     placement, sizes = value.placements[at], value.device_mesh.shape
     if type(placement) is not _StridedShard:
@@ -109,7 +109,7 @@ def same_stride(shape: Sequence[int], a: Sequence[int], b: Sequence[int]) -> boo
 
 
 def num_elements_spanned(shape: Sequence[int], stride: Sequence[int]) -> int:
-    """Return the distance from the first to past the last element, in elements; 0 when empty."""
+    """Return the number of storage elements that a strided tensor spans, including gaps; 0 if it is empty."""
     if 0 in shape:
         return 0
     return 1 + sum((n - 1) * s for n, s in zip(shape, stride, strict=True))
@@ -168,9 +168,10 @@ def view_of_bytes(
 
 
 def memory_view(memory: torch.Tensor) -> memoryview:
-    """Return the writable memory of a flat uint8 tensor on the CPU; the view keeps the tensor alive.
+    """Return a writable memoryview of a flat uint8 CPU tensor. The view keeps the tensor alive.
 
-    `Tensor.numpy()` would make the storage unresizable for good, which breaks modules that resize a buffer.
+    This function avoids `Tensor.numpy()`, which would permanently prevent resizing the storage and so break
+    modules that resize a buffer.
     """
     if memory.device.type != "cpu" or memory.dtype is not torch.uint8 or not memory.is_contiguous():
         raise ValueError("only contiguous uint8 tensors on the CPU have a memory view")
@@ -180,7 +181,7 @@ def memory_view(memory: torch.Tensor) -> memoryview:
 
 
 class _Exported:
-    """Shows a tensor's memory to numpy, which keeps this object alive for as long as it uses the memory."""
+    """A wrapper that exposes a tensor's memory to numpy and keeps the tensor alive while numpy uses it."""
 
     def __init__(self, memory: torch.Tensor) -> None:
         self._memory = memory

@@ -1,9 +1,11 @@
 """Convert a state to a JSON skeleton plus a list of tensors, and back, without pickle.
 
-This module defines which types a state may contain and how each is encoded. It knows nothing about memory
-layout or sockets. In the skeleton, `null`, booleans, strings, finite floats and 64-bit integers represent
-themselves, an object is a dict with string keys, and every other value is an array `[tag, ...]`. The order of
-a dict is preserved; the order of a set is not.
+The skeleton is the state's nested structure, with placeholders for the tensors. This module defines which
+types a state may contain and how each type is encoded. It knows nothing about memory layout or sockets.
+
+None, booleans, strings, finite floats and 64-bit integers are encoded as the corresponding JSON values. A
+dict with string keys becomes a JSON object. Every other value becomes a JSON array `[tag, ...]`, in which the
+tag names the type. The order of a dict is preserved, but the order of a set is not.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ MAX_DEPTH: Final = 128
 """The maximum nesting depth of containers. The limit also catches a container that contains itself."""
 
 INLINE_BYTES: Final = 1024
-"""The maximum size of a bytes object that is stored in the skeleton; larger ones are sent as tensors."""
+"""The maximum size of a bytes object that is embedded in the JSON. Larger ones are sent as tensors."""
 
 _FACTORIES: Final[dict[str, Callable[[], object]]] = {
     f.__name__: f for f in (int, float, str, bool, list, dict, set, tuple, bytes)
@@ -47,9 +49,10 @@ class Leaf:
 
 
 def flatten(state: object) -> tuple[Any, list[Leaf]]:
-    """Split a state into a skeleton and a list of leaves; `["T", i]` in the skeleton stands for leaf i.
+    """Split a state into its JSON-compatible nested structure (the skeleton) and a list of its tensors.
 
-    Raise `UnsupportedState` (a TypeError) with the path of any value that cannot be encoded.
+    In the skeleton, `["T", i]` stands for tensor `i` of the list. If a value cannot be encoded, raise
+    `UnsupportedState` (a TypeError) with the value's path.
     """
     encoder = _Encoder()
     return encoder.encode(state, "", 0), encoder.leaves
@@ -66,7 +69,7 @@ def unflatten(tree: object, leaves: Sequence[object]) -> object:
 
 
 def numpy_dtype(name: object) -> np.dtype[Any]:
-    """Return the numpy dtype with this name, provided that its bytes mean the same in every process."""
+    """Return the numpy dtype with this name; raise `MalformedState` if it cannot be sent as raw bytes."""
     if not isinstance(name, str) or len(name) > 64:
         raise MalformedState("a numpy array has no dtype")
     dtype = np.dtype(name)
@@ -184,7 +187,10 @@ class _Encoder:
         return ["dd", name, *self.pairs(value, path, depth)]
 
     def pairs(self, value: dict[Any, Any], path: str, depth: int) -> list[Any]:
-        """Return alternating keys and values, because a [key, value] pair could look like a tagged array."""
+        """Encode a dict as a flat list of alternating keys and values.
+
+        Nested `[key, value]` pairs are avoided because they could be mistaken for `[tag, ...]` arrays.
+        """
         found: list[Any] = []
         for key, item in value.items():
             found += self._key(key, path, depth), self.encode(item, join_path(path, key), depth)
