@@ -52,10 +52,12 @@ class WrappingTransport:
             raise ValueError("timeout_s must be positive")
         if http is None:
             if timeout_s != 30.0:
-                raise TypeError("give timeout_s to transport.pg.Group")
+                raise TypeError("DistributedTransport does not take timeout_s; pass it to transport.pg.Group")
             super().__init__(**options)
         elif options:
-            raise TypeError(f"give {', '.join(options)} to the HTTPTransport that is wrapped")
+            raise TypeError(
+                f"pass {', '.join(options)} to the wrapped HTTPTransport, not to DistributedTransport"
+            )
         else:
             deprecated("DistributedTransport(HTTPTransport(...))", "pass the arguments directly")
             self.__dict__ = http.__dict__  # both objects serve one publication, and close together
@@ -66,8 +68,8 @@ class WrappingTransport:
 
         Return this process's rank as JSON.
         """
-        deprecated("DistributedTransport.send", "the server calls it by itself")
+        deprecated("DistributedTransport.send", "remove the call, because sending starts automatically")
         rank = self._send(publication, query.get("group", ""), int(query["to"]), int(query["tag"]))
         if rank is None:
-            raise ValueError("this source cannot send to that member of that process group")
+            raise ValueError("this source cannot send to the requested rank of the requested process group")
         return json.dumps({"rank": rank})

@@ -83,10 +83,11 @@ class HTTPTransport(DeprecatedHTTPNames):
         if not MIN_CHUNK <= chunk_bytes <= MAX_CHUNK:
             raise ValueError(f"chunk_bytes must be between {MIN_CHUNK} and {MAX_CHUNK}, not {chunk_bytes}")
         if streams < 1 or stall_s <= 0 or drain_s < 0 or linger_s < 0:
-            raise ValueError("streams and stall_s must be positive, drain_s and linger_s not negative")
+            raise ValueError("streams and stall_s must be positive, and drain_s and linger_s must be >= 0")
         if advertise is None and bind in _WILDCARDS:
             raise ValueError(
-                f"when bound to {bind!r}, set `advertise` to the host name at which peers reach it"
+                f"peers cannot connect to the wildcard address {bind!r}; set `advertise` to the host name "
+                "at which they can reach this process"
             )
         self._token: Callable[[], str] = (lambda: token) if isinstance(token, str) else token
         self._chunk_bytes, self._drain_s, self._linger_s = chunk_bytes, drain_s, linger_s

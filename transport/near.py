@@ -136,7 +136,7 @@ class NearLink(Link):
             raise Lost(f"the source's memory cannot be read: {error}") from error
         if n == 0 or self._sock is None or wire.is_gone(self._sock):
             # The source may modify its memory once it has closed the connection, so discard this read.
-            raise Lost("the source withdrew its memory during a response")
+            raise Lost("the source closed the connection while this process was reading its memory")
         self._pieces = rest_of(self._pieces, n)
         if not self._pieces:
             self._send_done()

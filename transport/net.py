@@ -180,7 +180,7 @@ def cut(sock: socket.socket) -> None:
 def frame(body: bytes) -> bytes:
     """Return a message with its length prefix."""
     if len(body) > MAX_FRAME:
-        raise Refused(f"a message of {len(body)} bytes is longer than the {MAX_FRAME} allowed")
+        raise Refused(f"a message of {len(body)} bytes is longer than the limit of {MAX_FRAME} bytes")
     return _LENGTH.pack(len(body)) + body
 
 
@@ -190,7 +190,7 @@ def take_frame(inbox: bytearray, limit: int) -> bytes | None:
         return None
     (length,) = _LENGTH.unpack_from(inbox)
     if length > limit:
-        raise Refused(f"a frame of {length} bytes is announced, {limit} are allowed")
+        raise Refused(f"the peer announced a message of {length} bytes, but the limit is {limit} bytes")
     end = _LENGTH.size + length
     if len(inbox) < end:
         return None

@@ -124,7 +124,11 @@ class Group:
             ended, self.ended = self.ended, True
         if ended:
             return
-        logger.warning("aborting process group %s; the rest of the state uses HTTP: %s", self.name, why)
+        logger.warning(
+            "aborting process group %s and transferring the rest of the state over HTTP; the cause was: %s",
+            self.name,
+            why,
+        )
         if self._abort is not None:
             self._abort()
 
@@ -217,7 +221,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
                 if answer and not (answer.isdigit() and int(answer) < group.size):
                     raise Garbled("the source reported an invalid rank in the process group")
             except (Lost, Garbled, Over, wire.Stalled) as error:
-                group.cut(f"a source may be sending an abandoned state: {error!r}")
+                group.cut(f"the request to a source failed, but the source may still be sending: {error!r}")
                 raise
             if not answer:
                 return

@@ -126,7 +126,8 @@ class Resharding:
                 if ITEMSIZES[entry.dtype] * math.prod(entry.shape) > manifests[0].size:
                     raise StateMismatch(
                         entry.name,
-                        "the tensor is larger than the data that the source sends; create it before fetching",
+                        "the tensor is too large to allocate automatically, because it exceeds the size "
+                        "of the source's shard; create it in the destination before fetching",
                     )
                 memory = torch.empty(entry.shape, dtype=DTYPES[entry.dtype], device="cpu")
             self._late.append(None if target.memory is not None else (target, memory))

@@ -200,7 +200,9 @@ class Worker:
         except MalformedState as error:
             raise ProtocolError(str(error)) from error
         if manifest.version != self.context.version:
-            raise ProtocolError(f"the source sent the manifest of version {manifest.version[:200]!r}")
+            raise ProtocolError(
+                f"the source sent the manifest of version {manifest.version[:200]!r}, which was not requested"
+            )
         return manifest
 
     def _add_streams(self, link: Link) -> None:

@@ -69,7 +69,7 @@ def read_dense(manifest: Manifest, read: Read, start: int, end: int) -> Iterator
 def from_dense(manifest: Manifest, content: memoryview) -> memoryview:
     """Convert the tensor data of a safetensors file back to the memory layout that `manifest` describes."""
     if manifest.size > len(content):
-        raise MalformedState("the file's tensors do not fill the memory that its manifest describes")
+        raise MalformedState("the file contains less tensor data than its manifest describes")
     data = bytearray(manifest.size)
     for entry, place in places(manifest):
         if place.nbytes and is_gapless(entry.shape, entry.strides):  # The gapless tensors cover every block.

@@ -135,7 +135,7 @@ class Destination:
 
     def _home(self, block: Block, indices: list[int]) -> _Home:
         if not indices:
-            raise MalformedState("a block belongs to no tensor")
+            raise MalformedState("the manifest lists a block of data that no tensor uses")
         entries, targets = self.manifest.tensors, self._targets
         present = [(i, memory) for i in indices if (memory := targets[i].memory) is not None]
         absent = [i for i in indices if targets[i].memory is None]

@@ -156,7 +156,7 @@ def dump(manifest: Manifest) -> bytes:
 def parse(raw: bytes | bytearray | memoryview) -> Manifest:
     """Parse an untrusted manifest; raise `MalformedState` if it is inconsistent or exceeds a limit."""
     if len(raw) > MAX_MANIFEST:
-        raise MalformedState(f"the manifest has {len(raw)} bytes, more than {MAX_MANIFEST}")
+        raise MalformedState(f"the manifest has {len(raw)} bytes, more than the limit of {MAX_MANIFEST}")
     try:
         manifest = msgspec.json.decode(raw, type=Manifest)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
@@ -176,18 +176,24 @@ def check(manifest: Manifest) -> None:
             f"package supports only format {FORMAT} with {ALGORITHM}"
         )
     if not MIN_CHUNK <= manifest.chunk <= MAX_CHUNK:
-        raise MalformedState(f"a chunk size of {manifest.chunk} bytes is out of bounds")
+        raise MalformedState(
+            f"the manifest's chunk size of {manifest.chunk} bytes is outside the supported range"
+        )
     if len(manifest.tensors) > MAX_TENSORS or len(manifest.blocks) > MAX_TENSORS:
         raise MalformedState(f"the manifest lists more than {MAX_TENSORS} tensors")
     end = 0
     for block in manifest.blocks:
         if block.offset != end or block.nbytes < 0:
             raise MalformedState(
-                f"the block of {block.nbytes} bytes at offset {block.offset} should start at offset {end}"
+                f"the manifest lists an invalid data block of {block.nbytes} bytes at offset {block.offset}; "
+                f"the block must start at offset {end} and must not have a negative size"
             )
         end += block.nbytes
     if end != manifest.size or manifest.num_chunks > MAX_CHUNKS:
-        raise MalformedState(f"the blocks end at byte {end} of {manifest.size}")
+        raise MalformedState(
+            f"the manifest's data blocks add up to {end} bytes and its stated size is {manifest.size} bytes; "
+            "either these sizes differ, or the data has too many chunks"
+        )
     for entry in manifest.tensors:
         _check_entry(entry, manifest.blocks)
     if manifest.hashes is not None and len(manifest.hashes) != 2 * HASH_BYTES * manifest.num_chunks:
@@ -214,7 +220,9 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
     fits = entry.offset >= 0 and entry.offset % itemsize == 0
     fits = fits and entry.offset + entry.nbytes_spanned <= block.nbytes
     if not fits:
-        raise MalformedState(f"tensor {name!r} reaches beyond its block of {block.nbytes} bytes")
+        raise MalformedState(
+            f"tensor {name!r} is misaligned or does not fit in its data block of {block.nbytes} bytes"
+        )
 
 
 def _check_tree(manifest: Manifest) -> None:
@@ -229,10 +237,13 @@ def _check_tree(manifest: Manifest) -> None:
             if node and node[0] in LEAF_TAGS:
                 index = node[1] if len(node) > 1 else None
                 if type(index) is not int or not 0 <= index < len(seen) or seen[index]:
-                    raise MalformedState("the skeleton refers to a missing tensor, or to one tensor twice")
+                    raise MalformedState(
+                        "the state's structure refers to a tensor that the manifest does not list, "
+                        "or refers to the same tensor twice"
+                    )
                 seen[index] = 1
             else:
                 # A list's items follow its tag; strings among them are values, never references.
                 stack.extend(item for item in node if isinstance(item, (dict, list)))
     if not all(seen):
-        raise MalformedState("the manifest lists a tensor that its skeleton does not mention")
+        raise MalformedState("the manifest lists a tensor that does not appear in the state's structure")

@@ -78,7 +78,7 @@ def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Targ
     try:
         matcher.walk(manifest.tree, into, "", 0)
     except (TypeError, ValueError, KeyError, IndexError, OverflowError) as error:
-        raise MalformedState(f"the skeleton of the state is malformed: {error}") from error
+        raise MalformedState(f"the encoded structure of the state is malformed: {error}") from error
     matcher.make_missing()
     return matcher.targets
 
@@ -92,7 +92,7 @@ class _Matcher:
 
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
         if depth > 2 * MAX_DEPTH:
-            raise MalformedState("the skeleton of the state is nested too deep")
+            raise MalformedState("the encoded structure of the state is nested too deeply")
         tag = node[0] if isinstance(node, list) else None
         if tag == "T":
             self._tensor(node[1], value, path)
@@ -141,7 +141,8 @@ class _Matcher:
             for extra in _tensor_paths(mine, join_path(path, key)) if there and key not in there else ():
                 raise StateMismatch(
                     extra,
-                    "this tensor exists here, but not at the source; check that both use the same model",
+                    "this tensor exists in the destination, but not at the source; "
+                    "check that both processes use the same model",
                 )
 
     def _no_tensor(self, node: object, value: object, path: str) -> None:
@@ -195,7 +196,8 @@ class _Matcher:
         count = math.prod(shape)
         if count * dtype.itemsize != entry.shape[0]:
             raise MalformedState(
-                f"array {entry.name!r} has {entry.shape[0]} bytes instead of {count} x {dtype}"
+                f"array {entry.name!r} has {entry.shape[0]} bytes, which does not match "
+                f"its {count} elements of dtype {dtype}"
             )
         target.finish = partial(_array, dtype, shape)
 

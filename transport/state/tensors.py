@@ -42,7 +42,9 @@ def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec
     if is_traceable_wrapper_subclass(value):
         raise UnsupportedState(path, f"tensors of type {type(value).__qualname__} are not supported")
     if value.layout != torch.strided or value.is_quantized or value.is_nested:
-        raise UnsupportedState(path, f"only dense strided tensors are supported, this one is {value.layout}")
+        raise UnsupportedState(
+            path, f"only dense strided tensors are supported (this tensor's layout is {value.layout})"
+        )
     if value.device.type == "meta":
         raise UnsupportedState(path, "a tensor on the meta device has no content")
     tensor = value.detach()

@@ -65,13 +65,13 @@ def unflatten(tree: object, leaves: Sequence[object]) -> object:
     except MalformedState:
         raise
     except (TypeError, ValueError, KeyError, IndexError, OverflowError, RuntimeError, struct.error) as error:
-        raise MalformedState(f"the skeleton of the state is malformed: {error}") from error
+        raise MalformedState(f"the encoded structure of the state is malformed: {error}") from error
 
 
 def numpy_dtype(name: object) -> np.dtype[Any]:
     """Return the numpy dtype with this name; raise `MalformedState` if it cannot be sent as raw bytes."""
     if not isinstance(name, str) or len(name) > 64:
-        raise MalformedState("a numpy array has no dtype")
+        raise MalformedState("a numpy value in the encoded state has an invalid dtype name")
     dtype = np.dtype(name)
     if dtype.kind not in _NUMPY_KINDS or dtype.hasobject or dtype.subdtype is not None:
         raise MalformedState(f"numpy dtype {name!r} is not supported")
@@ -255,13 +255,13 @@ class _Decoder:
 
     def decode(self, node: Any, depth: int) -> Any:
         if depth > MAX_DEPTH:
-            raise MalformedState(f"the skeleton is nested deeper than {MAX_DEPTH} levels")
+            raise MalformedState(f"the encoded state is nested deeper than {MAX_DEPTH} levels")
         if isinstance(node, dict):
             return {key: self.decode(value, depth + 1) for key, value in node.items()}
         if not isinstance(node, list):
             return node
         if not node or not isinstance(node[0], str):
-            raise MalformedState("the skeleton holds an array without a tag")
+            raise MalformedState("the encoded state contains a JSON array without a type tag")
         tag, args = node[0], node[1:]
         if tag in LEAF_TAGS:
             return self._leaves[args[0]]
@@ -270,7 +270,7 @@ class _Decoder:
             return plain(*args)
         nested = _NESTED.get(tag)
         if nested is None:
-            raise MalformedState(f"the skeleton holds the unknown tag {tag!r}")
+            raise MalformedState(f"the encoded state contains the unknown type tag {tag!r}")
         return nested(self, args, depth + 1)
 
     def items(self, args: list[Any], depth: int) -> list[Any]:
@@ -296,7 +296,7 @@ def _numpy_scalar(name: object, data: str) -> Any:
     dtype = numpy_dtype(name)
     raw = bytes.fromhex(data)
     if len(raw) != dtype.itemsize:
-        raise MalformedState(f"a numpy scalar of dtype {name} has {len(raw)} bytes")
+        raise MalformedState(f"an encoded numpy scalar has {len(raw)} bytes, the wrong size for dtype {name}")
     return np.frombuffer(raw, dtype)[0] if raw else np.zeros((), dtype)[()]
 
 
