@@ -335,7 +335,8 @@ def test_yaml_snippets_are_yaml(path):
 
 def test_the_documented_reasons_for_waiting_match_the_messages():
     """Users search the page for the message that they saw."""
-    given = (ROOT / "ftkit/core/quorum.py").read_text(encoding="utf-8")
+    sources = ("ftkit/core/quorum.py", "ftkit/dashboard/report.py")
+    given = "".join((ROOT / source).read_text(encoding="utf-8") for source in sources)
     section = (ROOT / "docs/operations.md").read_text(encoding="utf-8").partition("## When nobody trains")[2]
     quoted = re.findall(r"^\| `([^`]+)` \|", section, flags=re.M)
     assert len(quoted) >= 5

@@ -47,7 +47,7 @@ class GlooManager:
         self.starts = 0
         self.passes = Passes()
         self.state = StateRegistry()
-        self.step = SimpleNamespace(rank=Rank(str(rank)))
+        self.step = SimpleNamespace(rank=Rank(str(rank)), started=False)
         self._engine = self
         self.form("first", rank, size)
 
@@ -79,6 +79,7 @@ class GlooManager:
 
     def start_step(self) -> int:
         self.starts += 1
+        self.step.started = True
         return self.starts
 
     def begin(self) -> None:
