@@ -243,12 +243,18 @@ class DistributedSampler(TorchSampler[Any]):
 
 
 def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: N802  # It is a class in torchft.
-    """Select HTTP for healing: state arrives in chunks from all peers, within `heal_timeout`."""
+    """Make a joining replica receive its state over HTTP.
+
+    The state arrives in chunks from all peers, and must arrive within `heal_timeout`.
+    """
     return "http"
 
 
 def PGTransport(pg: ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
-    """Select the gradients' process group for healing, or HTTP if that group cannot send host tensors."""
+    """Make a joining replica receive its state over the process group that carries the gradients.
+
+    HTTP is used instead if that process group cannot send CPU tensors.
+    """
     if pg.takes_host_tensors:
         return "pg"
     logger.info("healing uses HTTP, because %s cannot send host tensors", type(pg).__name__)

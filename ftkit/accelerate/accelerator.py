@@ -1,6 +1,7 @@
 """Provide an `Accelerator` whose processes are the replicas of a fault tolerant job.
 
-The script keeps its loop. Everything that it prepares or registers for checkpointing is healed.
+The script keeps its own training loop. A replica that joins receives from its peers the state of every object
+that the script has prepared or registered for checkpointing.
 """
 
 from __future__ import annotations
@@ -87,7 +88,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     # -- preparing ---------------------------------------------------------------------------------------
 
     def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
-        """Include the model in healing, and average its gradients unless it is frozen or only evaluated."""
+        """Average the model's gradients over the replicas, and send the model to replicas that join.
+
+        Gradients are not averaged if the model is frozen or is used only for evaluation.
+        """
         model = super().prepare_model(model, device_placement, evaluation_mode)
         if evaluation_mode or self._prepared.model(model, **options.ddp_options(self)) is None:
             self._heal(model)
@@ -100,7 +104,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return super().prepare_optimizer(optimizer, device_placement)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
-        """Include the scheduler in healing, and undo any `scheduler.step()` that follows a failed step."""
+        """Send the scheduler's state to replicas that join.
+
+        If a training step fails, any `scheduler.step()` that follows the failed step is undone.
+        """
         if not getattr(scheduler, "_is_accelerate_prepared", False):
             self._prepared.schedule(scheduler)
         return super().prepare_scheduler(scheduler)
@@ -118,7 +125,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return self._prepared.loader(data_loader, _Loader, config=self.dataloader_config, device=device)
 
     def register_for_checkpointing(self, *objects: Any) -> None:
-        """Save, load and heal these objects, such as an EMA of the weights."""
+        """Include these objects in checkpoints and in the state that a joining replica receives.
+
+        An EMA of the weights is an example of such an object.
+        """
         super().register_for_checkpointing(*objects)
         for found in objects:
             if isinstance(found, torch.optim.lr_scheduler.LRScheduler) and not self.manager.quorum_id:

@@ -84,7 +84,9 @@ class LoadFailure:
         self._first = None
 
     def check(self, step: int) -> None:
-        """Raise the stored load error if the job was joined at step 0, as then no peer had a state.
+        """Raise if a checkpoint failed to load and this replica joined the job at step 0.
+
+        Joining at step 0 means that no peer had a trained state to send.
 
         Raises:
             FtkitError: training would silently start over, perhaps from a partly loaded checkpoint.

@@ -89,7 +89,10 @@ def check_backend(option: str, backend: str | None, device: torch.device) -> Non
 
 
 def with_timeout(settings: Mapping[str, Any], timeout: timedelta | None) -> dict[str, Any]:
-    """Return the manager's settings, adding the script's process group `timeout` unless it is a default."""
+    """Return the manager's settings, with the script's process group `timeout` added.
+
+    A timeout that equals the default of Accelerate or of the Trainer is ignored.
+    """
     if timeout is None or timeout.total_seconds() in _DEFAULT_TIMEOUTS_S:
         return dict(settings)
     return {"timeout": timeout.total_seconds(), **settings}

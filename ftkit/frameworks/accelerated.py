@@ -27,7 +27,11 @@ from ftkit.frameworks.streamed import Split, iterate, iterate_whole
 
 
 def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | None]:
-    """Return Accelerate's loader for `world_size` ranks and, for a stream, the function that divides it."""
+    """Return the loader that Accelerate would prepare for `world_size` ranks, and a split function.
+
+    The function divides the batches among the ranks if the loader can only be read in order. Otherwise None
+    takes the place of the function.
+    """
     if not isinstance(config, DataLoaderConfiguration):
         config = DataLoaderConfiguration()
     if not isinstance(loader, DataLoader):
@@ -105,7 +109,10 @@ class _Dispatch(_Stream):
 
 
 def _slices(step: list[Any], head: list[Any], world_size: int) -> list[Any]:
-    """Cut the batches of a step into equal slices, padded with the first samples of the epoch."""
+    """Cut the batches of a step into equal slices, one for each rank.
+
+    If the samples do not divide evenly, the first samples of the epoch are used as padding.
+    """
     try:
         sizes = [find_batch_size(batch) for batch in step]
         if len(step) == world_size and len(set(sizes)) == 1:

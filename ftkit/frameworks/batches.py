@@ -1,9 +1,13 @@
-"""Assign the batches of a framework's training loader to the replicas, and begin a step with each batch.
+"""Assign the batches of a framework's training loader to the replicas.
 
-The loader is the one that the framework would use under DDP. The batches of all planned ranks form one
-sequence per epoch, and a step takes as many of them as it has ranks. With the planned number of replicas each
-rank therefore gets the batches that DDP would give it. The epoch and the position in the sequence are
-replicated state, and they advance only when a step is committed.
+Drawing a batch begins a step. The loader is the one that the framework would use under DDP.
+
+A job is planned for a certain number of ranks. The batches that DDP would give to all of these ranks form one
+sequence per epoch. Each step takes the next batches of the sequence, one for each rank that takes part. If
+the planned number of replicas is present, each rank therefore gets the same batches as under DDP.
+
+All replicas hold the same epoch and the same position in the sequence. Both advance only when a step is
+committed.
 """
 
 from __future__ import annotations
@@ -29,7 +33,10 @@ Follow = Callable[[int | None], None]
 """A callback for each drawn batch. It receives the number of steps left in the epoch, or None if unknown."""
 
 _TRIES = 3
-"""If replicas draw unequal numbers of batches, those batches are skipped after this many failed steps."""
+"""The number of failed attempts after which the batches of a step are skipped.
+
+The limit applies to a step that fails because the replicas draw unequal numbers of batches.
+"""
 
 _FAR = 2**40
 """A position beyond the end of every epoch."""
@@ -218,7 +225,11 @@ class Batches(LoaderProxy):
             raise StopIteration
 
     def _follow_framework(self) -> None:
-        """Start a new data epoch if the framework has started one. Adopt the script's first epoch number."""
+        """Start a new pass over the data if the framework has started a new epoch.
+
+        A script with its own loop has no framework epoch. Its first epoch gets the number that the script has
+        passed to `set_epoch`.
+        """
         if self._epoch_of is not None:
             known, self._framework_epoch = self._framework_epoch, self._epoch_of()
             if known is not None and self._framework_epoch > known:
@@ -230,10 +241,10 @@ class Batches(LoaderProxy):
             self._move_to(_Place(self._first_epoch))
 
     def _takes(self) -> dict[str, int]:
-        """Return how many batches each replica takes per draw, which is its number of ranks.
+        """Return how many batches each replica takes at a time: one for each of the replica's ranks.
 
-        The result covers all replicas that began the step, even failed ones, because the survivors notice a
-        failure at different times.
+        The result covers all replicas that began the step, including those that have since failed. The
+        surviving replicas notice a failure at different times, and would otherwise get different results.
         """
         own = self._manager.settings.group_world_size
         return {member: self._ranks.get(member, own) for member in self._engine.step_members()}
@@ -306,10 +317,13 @@ class Batches(LoaderProxy):
         return batch
 
     def _bind(self, *, weighted: bool) -> None:
-        """Make the current step fail if a replica dies, because no later step could take its batch.
+        """Make the current step fail if a replica dies.
 
-        Set `weighted` if the replicas have unequal numbers of batches; gradients are then weighted
-        accordingly.
+        This is used when no later step could train on the dead replica's batch, for example at the end of an
+        epoch.
+
+        Set `weighted` if the replicas have unequal numbers of batches. Each replica's gradients are then
+        weighted by its number of batches.
         """
         manager = self._manager
         try:
@@ -355,7 +369,11 @@ class Batches(LoaderProxy):
         self._place, self._after, self._assigned = place, None, []
 
     def _agree(self) -> None:
-        """Agree with the members of a new quorum on rank counts, world size, epoch and batches to skip."""
+        """Agree on how to read the data with the other members of a new quorum.
+
+        The members agree on each replica's number of ranks, on the world size and on the epoch. They also
+        decide whether to skip the batches of a step that keeps failing.
+        """
         highest, own = self._engine.highest, self._manager.settings.group_world_size
         self._ranks = {}
         if self._engine.cuts_differ():

@@ -166,7 +166,10 @@ class IndexedSource:
         return IndexedEpoch(self, len(batches), batches.__getitem__)
 
     def skip_epoch(self) -> None:
-        """Run a custom sampler through an epoch that this replica missed, since healing cannot restore it."""
+        """Iterate over a custom sampler once, to make up for an epoch that this replica missed.
+
+        The internal state of a custom sampler cannot be copied from a peer.
+        """
         samplers = sharding.samplers_of(self._loader)
         custom = next(
             (s for s in samplers if not _is_from_library(s)), None if self.is_shared else samplers[0]

@@ -146,7 +146,10 @@ class Prepared:
         return prepared
 
     def schedule(self, schedule: Any) -> None:
-        """Include an LR scheduler in healing, and undo its `step()` calls after a failed training step."""
+        """Send an LR scheduler's state to replicas that join.
+
+        If a training step fails, any `scheduler.step()` that follows the failed step is undone.
+        """
         name = f"schedule{len(self._schedules)}"
         self._schedules.append(schedule)
         self.parts.append(schedule)
@@ -204,7 +207,11 @@ class Prepared:
         self._has_failed = True
 
     def _take_back(self) -> None:
-        """Undo the scheduler steps after a failed step, and any committed updates of the same batch."""
+        """Undo the effects of a failed training step.
+
+        The scheduler steps that followed the failure are undone. With several optimizers, the updates that
+        were already committed for the same batch are undone too.
+        """
         for before in reversed(self._failed):
             before.restore()
         if self._round.is_partial:
@@ -256,7 +263,7 @@ class PreparedLoader(LoaderProxy):
         )
         self._loader = real_loader(self._batches)
         self._is_new_epoch = True
-        """Whether the script has begun an epoch in which it has not trained on this loader yet."""
+        """Whether the script has begun a new epoch but has not trained on this loader since."""
 
     @property
     def batches(self) -> Batches:

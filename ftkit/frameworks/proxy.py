@@ -18,7 +18,11 @@ class LoaderProxy:
         return getattr(self._loader, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute. Public attributes of the wrapped loader, like `worker_init_fn`, are set there."""
+        """Set an attribute on the wrapped loader or on the proxy.
+
+        A public attribute that belongs to the wrapped loader, such as `worker_init_fn`, is set on that
+        loader.
+        """
         is_own = name.startswith("_") or hasattr(type(self), name)
         if is_own or not hasattr(self._loader, name):
             object.__setattr__(self, name, value)

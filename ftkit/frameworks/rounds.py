@@ -53,13 +53,19 @@ class Round:
         return len(self._results) == 2
 
     def begin(self) -> None:
-        """Snapshot the state if several optimizers alternate. Call after drawing a step's first batch."""
+        """Take a snapshot of the state if the script steps several optimizers in turn.
+
+        Call this method after drawing the first batch of a step.
+        """
         self.end()
         if self._engine.passes.turns.has_top:
             self._before = [(load, copy.deepcopy(save())) for load, save in map(part_of, self._parts())]
 
     def undo(self) -> None:
-        """Restore the snapshot. Every replica that has seen the same vote results restores its own too."""
+        """Restore the snapshot.
+
+        Every replica that has seen the same results of the commit votes does the same with its own snapshot.
+        """
         for load, state in self._before:
             load(copy.deepcopy(state))  # an optimizer keeps the tensors that it is given
 
@@ -73,7 +79,10 @@ class Round:
         self._was_healed = True
 
     def _agree(self) -> None:
-        """Discard the snapshot on all replicas if one was healed mid-batch and so has no snapshot."""
+        """Discard the snapshot on all replicas if any replica lacks one.
+
+        A replica lacks the snapshot if it received a peer's state between two updates of a batch.
+        """
         if self._engine.highest(int(self._was_healed)):
             self.end()
         self._was_healed = False

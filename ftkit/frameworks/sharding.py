@@ -119,7 +119,7 @@ def is_regular(loader: Any, sharder: Any) -> bool:
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
-    """Call `set_epoch` on the same loader and sampler objects on which the framework would call it."""
+    """Call `set_epoch` on the loader or its samplers, exactly as the framework would."""
     inner = inner_loader(loader)
     samplers = samplers_of(inner)
     if inner is not loader:  # Accelerate

@@ -20,7 +20,10 @@ from ftkit.frameworks.proxy import inner_loader, patched
 from ftkit.frameworks.randomness import GLOBAL, Randomness, States, decode, encode
 
 Split = Callable[[int], Iterator[Any]]
-"""A function that takes a world size and yields one epoch's batches for all ranks, by step and then rank."""
+"""A function that takes a world size and yields the batches of all ranks for one epoch.
+
+It yields one batch per rank for the first step, then one batch per rank for the second step, and so on.
+"""
 
 
 def iterate(loader: Any) -> Iterator[Any]:
@@ -91,11 +94,13 @@ class StreamedEpoch:
 
 
 class StreamedSource:
-    """The epochs of a stream.
+    """Provides the batches of each epoch from a loader that can only be read in order.
 
-    With `split`, all replicas read the same stream and divide its batches. The stream then draws its random
-    numbers from a private, replicated copy of the global generators, so that it shuffles in the same way on
-    all replicas. Without `split`, each replica trains on all batches of its own stream.
+    With `split`, all replicas read the same batches and divide the batches among themselves. The loader must
+    then shuffle in the same way everywhere. It therefore draws its random numbers from a private copy of the
+    global generators, which is equal on all replicas.
+
+    Without `split`, each replica trains on all batches of its own loader.
     """
 
     def __init__(self, loader: Any, split: Split | None = None, world_size: int = 1) -> None:
@@ -123,7 +128,11 @@ class StreamedSource:
         return self._now
 
     def _snapshot(self) -> States:
-        """Return the private states, and those of the generators and seeds of the dataset and its loader."""
+        """Return the random states that determine the order of the samples.
+
+        The result includes the private copy of the global generators. It also includes the generators and
+        seeds of the dataset and the loader.
+        """
         return Randomness(self._owners()).get() | self._private()
 
     def _restore(self, states: States) -> None:

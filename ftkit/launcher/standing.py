@@ -29,7 +29,10 @@ class _Group:
     """The status of one replica group across all of its restarts."""
 
     out_since: float
-    """The time at which the group was first started, or last exited or began to wait."""
+    """The time since which the group has not been training.
+
+    This is the time of the group's first start, of its latest exit, or of the start of its latest wait.
+    """
     runs: bool = False
     joined: bool = False
     """Whether the group's keeper has sent any message since the last start."""

@@ -70,7 +70,10 @@ class ChangedAttributes:
 
 
 def _is_from_lightning(callback: Any) -> bool:
-    """Return whether a callback is one of Lightning's, or a subclass of a progress bar or the like."""
+    """Return whether a callback derives from a built-in Lightning callback, such as a progress bar.
+
+    The base classes `Callback` and `BaseFinetuning` do not count.
+    """
     packages = ("lightning.", "pytorch_lightning.")
     shipped = {kind.__name__ for kind in type(callback).__mro__ if kind.__module__.startswith(packages)}
     return bool(shipped - {"Callback", "BaseFinetuning"})
@@ -83,17 +86,20 @@ def _is_plain(value: Any) -> bool:
 
 
 def _summary(owner: Any) -> dict[str, Any]:
-    """Return an object's attributes, with all but scalars and short tuples replaced by `[id(value)]`."""
+    """Return an object's attributes in a form that is cheap to compare.
+
+    Scalars and short tuples of scalars are kept. Any other value is replaced by `[id(value)]`.
+    """
     attributes = ((key, value) for key, value in vars(owner).items() if key not in _LIGHTNING_OWN)
     return {key: value if _is_plain(value) else [id(value)] for key, value in attributes}
 
 
 def _changes(owner: Any, before: Mapping[str, Any], *, is_layer: bool) -> dict[str, Any]:
-    """Return an object's changed scalar and tuple attributes, or nothing if sending them would be unsafe.
+    """Return an object's changed scalar and tuple attributes, or `{}` if they are unsafe to send.
 
-    Sending is unsafe if they may describe another changed attribute that cannot be sent. An example is the
-    length of a cache that a layer builds on demand: a replica that received the length without the cache
-    would never build the cache.
+    A scalar may describe another changed attribute that cannot be sent. For example, a layer may build a
+    cache on demand and store the cache's length. A replica that received only the length would never build
+    the cache.
     """
     changed = {key: value for key, value in _summary(owner).items() if before.get(key, _MISSING) != value}
     for key, value in changed.items():

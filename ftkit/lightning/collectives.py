@@ -25,7 +25,7 @@ class Collectives(Sections):
 
     @property
     def _reachable(self) -> Manager | None:
-        """The manager if the peers can take part in a collective at this point of the fit, otherwise None."""
+        """The manager, or None if the peers cannot take part in a collective at this point of the fit."""
         if self.manager is None or not self.joined or self._is_outdated:
             return None
         trainer = self.lightning_module.trainer

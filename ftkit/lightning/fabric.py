@@ -174,7 +174,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return bool(self.global_rank == 0) and not engine_of(self.manager).is_left_out()
 
     def _unscale(self, optimizer: Any) -> None:
-        """Unscale the gradients, which Fabric will not do for ftkit's scale-aware optimizer wrapper."""
+        """Unscale the gradients.
+
+        Fabric skips this for ftkit's optimizer wrapper, because the wrapper handles loss scaling itself.
+        """
         scaler = getattr(self.precision, "scaler", None)
         if scaler is not None:
             scaler.unscale_(optimizer)
@@ -307,7 +310,11 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
             super().save_checkpoint(path, state, storage_options)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Load a checkpoint. If `state` holds an optimizer and no step was made, resume the job from it."""
+        """Load a checkpoint.
+
+        The job's step and data position are restored too if `state` holds an optimizer and this replica has
+        not joined the job yet.
+        """
         optimizers = (
             [o for o in state.values() if isinstance(o, torch.optim.Optimizer)]
             if isinstance(state, dict)
@@ -343,11 +350,15 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         self._parts: dict[int, tuple[Callable[[], torch.Tensor | None], torch.Tensor]] = {}
-        """Maps the id of an unsharded parameter to a weak reference to it and to its sharded replacement."""
+        """Maps `id(parameter)` of each unsharded parameter to a pair.
+
+        The pair holds a weak reference to the unsharded parameter, and the sharded parameter that replaces
+        it.
+        """
         self._optimizers: list[torch.optim.Optimizer] = []
 
     def module_to_device(self, module: torch.nn.Module) -> None:
-        """Move a module to the device of this process, unless the script has sharded it there."""
+        """Move a module to the device of this process, unless the script has already sharded the module."""
         if not is_sharded(module):
             super().module_to_device(module)
 

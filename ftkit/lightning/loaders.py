@@ -48,7 +48,7 @@ class TrainingLoaders:
         self._sources: list[Any] = []
         """The loaders as the script has given them."""
         self._remaining: dict[int, int | None] = {}
-        """For each loader, the number of batches that follow the one that it yielded last."""
+        """For each loader, the number of batches left in the epoch, or None if unknown."""
         self._planned: list[float] = []
         """For each loader, the number of batches in an epoch with the expected number of replicas."""
         self._next = 0
@@ -111,7 +111,11 @@ class TrainingLoaders:
         return loader
 
     def reload(self, epoch: float) -> None:
-        """Reload the training loaders for `epoch`, in which the peers last did so, unless already done."""
+        """Reload the training loaders as Lightning would at the start of `epoch`.
+
+        `epoch` is the epoch in which the peers last reloaded their loaders. Nothing happens if this replica
+        has already reloaded for that epoch.
+        """
         trainer, connector = self._trainer, _connector_module(self._trainer)
         loop = trainer.fit_loop
         if not trainer.reload_dataloaders_every_n_epochs or loop._last_train_dl_reload_epoch == epoch:
@@ -130,7 +134,10 @@ class TrainingLoaders:
         loop._last_train_dl_reload_epoch = epoch
 
     def _begin_iteration(self) -> None:
-        """Reject unsupported `CombinedLoader` modes, and disable prefetching, since a draw begins a step."""
+        """Reject unsupported `CombinedLoader` modes, and disable Lightning's prefetching.
+
+        Fetching a batch begins a training step, so a batch must not be fetched early.
+        """
         loop = self._trainer.fit_loop
         if loop._data_fetcher is not None:
             loop._data_fetcher.prefetch_batches = 0

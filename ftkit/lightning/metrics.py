@@ -76,7 +76,10 @@ def metrics_of(model: torch.nn.Module) -> list[Any]:
 
 
 def _totals(metric: Any, *, copies: bool) -> dict[str, Any]:
-    """Return a metric's states; a list state, which only grows, is represented by its length."""
+    """Return a metric's states.
+
+    A state that is a list is represented by its length, because such a list only grows.
+    """
     states = {name: getattr(metric, name) for name in metric._defaults}
     return {name: len(s) if isinstance(s, list) else s.clone() if copies else s for name, s in states.items()}
 

@@ -41,11 +41,17 @@ class Launcher:
     is_interactive_compatible = True
 
     def __init__(self, load: Callable[[Any], None], stop: type[Exception]) -> None:
-        """Store `load`, a callback for a skipped fit's results, and `stop`, the exception that ends a fit."""
+        """Store the arguments.
+
+        `load` is called with the results of a fit that is skipped. `stop` is the exception that ends a fit.
+        """
         self._load, self._stop = load, stop
 
     def launch(self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
-        """Call `function`. If it is a fit that the peers have finished, load their results instead."""
+        """Call `function`. If the call is a fit that the peers have finished, load the peers' results.
+
+        The fit itself is then skipped.
+        """
         try:
             return function(*args, **kwargs)
         except Overtaken as error:

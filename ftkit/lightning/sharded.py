@@ -66,7 +66,10 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
         return super().validation_step(*args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Broadcast from this group's first process. Booleans are instead broadcast across all replicas."""
+        """Broadcast a value from the first process of this replica group to the group's other processes.
+
+        Once the job has been joined, a boolean is broadcast across all replicas instead.
+        """
         if isinstance(obj, bool) and self.joined:
             return super().broadcast(obj, src)
         return tell_first(obj)

@@ -20,7 +20,10 @@ from ftkit.runtime.state import can_be_sent
 logger = logging.getLogger(__name__)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
-"""The checkpoint keys that healing sends separately from the entries that checkpoint hooks add."""
+"""The standard keys of a Lightning checkpoint, whose values a joining replica receives separately.
+
+These keys are left out when the entries that checkpoint hooks have added are sent.
+"""
 
 _UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """Attributes that ModelCheckpoint does not save. Without them a joining replica would write an extra file."""
@@ -71,7 +74,10 @@ class SharedState:
         self._received: Any = None
         """A copy of the peer's state, which is kept until this replica draws its next batch."""
         self.is_behind = False
-        """Whether a peer's state arrived during the epoch loop, so that the loop may be in an old epoch."""
+        """Whether a peer's state arrived while Lightning's epoch loop was running.
+
+        If so, this replica's loop may still be in an earlier epoch than the peers.
+        """
         self._in_loop = False
         self.was_healed = False
 
@@ -238,7 +244,10 @@ def _lottery_tickets(trainer: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]
 
 
 def _is_alias(initial: torch.Tensor, live: torch.Tensor) -> bool:
-    """Return whether both share memory, as they do after Lightning has reset a weight on the same device."""
+    """Return whether the two tensors share memory.
+
+    This happens after Lightning has reset a weight to an initial value that is on the same device.
+    """
     return initial.data_ptr() == live.data_ptr()
 
 
@@ -275,7 +284,10 @@ def _save_hooks(trainer: Any) -> dict[str, Any]:
 
 
 def _checkpoint(trainer: Any) -> dict[str, Any]:
-    """Return Lightning's checkpoint dict, or `{}` if a hook raises, as it may before the first step."""
+    """Return Lightning's checkpoint dict, or `{}` if a checkpoint hook raises.
+
+    A hook may raise when it is called before the first step.
+    """
     try:
         found: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
     except Exception as error:  # a user's hook may raise anything

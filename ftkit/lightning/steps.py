@@ -56,11 +56,17 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._substitute: tuple[Any, ...] | None = None
         """The arguments that replace Lightning's in `training_step`, for the rest of the batch."""
         self._stepped: list[int] = []
-        """With manual optimization: how many batches each optimizer step in this `training_step` has used."""
+        """The number of batches that each optimizer step of the current `training_step` has used.
+
+        Used only with manual optimization.
+        """
         self._spans_epochs = False
         """With manual optimization: whether the current step includes gradients from an earlier epoch."""
         self._failed: list[ScheduleBefore] = []
-        """With manual optimization: the schedulers as they were when a step was dropped."""
+        """Snapshots of the LR schedulers, taken when a failed optimizer step could not be repeated.
+
+        Used only with manual optimization.
+        """
 
     @property
     def states(self) -> list[Optimizer]:
@@ -256,7 +262,11 @@ class Steps(Base):  # type: ignore[misc]  # see above
             self._num_batches = self._stepped[0]
 
     def _drop(self, optimizer: Any) -> None:
-        """Give up on a failed manual optimizer step, and arrange to undo the scheduler steps after it."""
+        """Give up on a manual optimizer step that has failed.
+
+        The optimizer's LR schedulers are snapshotted, so that the `scheduler.step()` calls that follow can be
+        undone.
+        """
         logger.warning("an update of %s has failed and cannot be repeated", type(optimizer).__name__)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         self._failed += [ScheduleBefore(s) for s in schedulers if s.optimizer is optimizer]

@@ -103,7 +103,10 @@ class ReplicaStrategy(Steps, Collectives):
         self._launcher = past.Launcher(self._skip_fit, self._stop)
 
     def _skip_fit(self, state: Any) -> None:
-        """Load the results of a fit that the peers have finished, and disable logging and saving here."""
+        """Load the results of a fit that the peers have finished.
+
+        This replica takes a nonzero rank, so that it writes no logs or checkpoints for the skipped fit.
+        """
         self.global_rank, self.world_size = 1, 2
         tell_rank(self.global_rank)
         if state is not None:

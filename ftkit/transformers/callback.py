@@ -125,7 +125,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().begin_epoch()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Log, evaluate and save only if the other replicas end an epoch here too."""
+        """Skip end-of-epoch logging, evaluation and saving if the peers are already in a later epoch."""
         self._running().end_epoch(control)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -1,8 +1,10 @@
 """Assign prompts to replicas for TRL's trainers that generate completions (GRPO, RLOO, distillation).
 
-Such a trainer reads each batch of prompts several times in a row. It generates completions from the first
-copy, and trains on a slice of them for each copy. Under DDP, the ranks take consecutive batches of prompts
-and each rank repeats its own, which is what `PromptBatches` does for the replicas of the quorum.
+Such a trainer reads each batch of prompts several times in a row. On the first read, the trainer generates
+the completions. On every read, it trains on one slice of those completions.
+
+Under DDP, the ranks take consecutive batches of prompts, and each rank repeats its own batch. `PromptBatches`
+does the same for the replicas of the quorum.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ class PromptBatches:
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
         self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
         self._committed = {"epoch": 0, "first": 0, "count": 0}
-        """The committed position: the epoch, the index of rank 0's prompts, and the micro-batch count."""
+        """The data position after the last committed step.
+
+        It consists of the epoch, the index of rank 0's batch of prompts, and the count of micro-batches.
+        """
         self._position = dict(self._committed)
         self._reader: Iterator[Any] = iter(())
         self._reader_epoch, self._num_read = -1, 0
@@ -133,12 +138,19 @@ class PromptBatches:
         self._is_seeded = True
 
     def _share_completions(self) -> None:
-        """Send new completions to all replicas if later steps need them, in case this replica fails."""
+        """Send newly generated completions to all replicas, if later steps will train on the completions.
+
+        The completions then survive a failure of this replica.
+        """
         if self._has_generated and self._position["count"] % self._repeats:
             self._new_completions = self._processes.exchange(_encode(self._trainer._buffered_inputs))
 
     def _restore_completions(self) -> None:
-        """Continue with this rank's completions, or generate again if the number of ranks has changed."""
+        """Put the stored completions of this rank back into the trainer's buffer.
+
+        If the number of ranks has changed, the buffer is cleared, so that the trainer generates new
+        completions.
+        """
         members = self._engine.step_members()
         usable = len(self._completions) == len(members) and _NOTHING not in self._completions
         own = self._completions[members.index(self._manager.replica_id)] if usable else None

@@ -1,8 +1,9 @@
-"""Provide the loader that the Trainer iterates over, whose epochs all have the same number of steps.
+"""Provide the loader that the Trainer iterates over, with a fixed number of steps per epoch.
 
-The Trainer fixes its schedule before training, but the number of steps in a pass over the data depends on
-how many replicas take part. An epoch of the Trainer therefore has as many steps as the planned number of
-replicas need, and the data continues across its end.
+The Trainer fixes its schedule before training. However, the number of steps in one pass over the data depends
+on how many replicas take part. An epoch of the Trainer is therefore defined as the number of steps that the
+planned number of replicas would need. When such an epoch ends, the next one continues from the same position
+in the data.
 """
 
 from __future__ import annotations
@@ -61,10 +62,12 @@ class EpochLoader(LoaderProxy):
         self._is_at_end = remaining == 0
 
     def __len__(self) -> int:
-        """Return the number of batches per epoch, rounded up to whole steps in newer transformers.
+        """Return the number of batches per epoch.
 
-        Without rounding, the Trainer would shorten the last step of its own loop. On a replica that joined in
-        mid-epoch, that step is not the last step of the job's epoch.
+        With newer versions of transformers, the number is rounded up to a multiple of
+        `gradient_accumulation_steps`. Without rounding, the Trainer would use fewer batches in the last step
+        of its epoch loop. That would be wrong on a replica that joined in mid-epoch, whose loop does not end
+        at the same step as the job's epoch.
         """
         if self._num_batches is None:
             raise TypeError("the dataset has no length")

@@ -93,7 +93,7 @@ class Run:
             logger.warning("cannot restore the random state from %s: %s", checkpoint, error)
 
     def begin_training(self) -> None:
-        """Average the model's gradients, and register the state that joiners receive."""
+        """Average the model's gradients from now on, and register the state that joining replicas receive."""
         manager, trainer = self._manager, self._trainer
         self._has_begun = True
         optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
@@ -236,7 +236,10 @@ class Run:
                 break
 
     def find_best_checkpoint(self) -> None:
-        """Set `best_model_checkpoint` on every replica, since the Trainer sets it only where it saves."""
+        """Set `best_model_checkpoint` on every replica.
+
+        The Trainer sets this attribute only on the replica that writes the checkpoint.
+        """
         state = self._trainer.state
         best = checkpoints.folder_of(self._trainer.args, state.best_global_step or 0)
         if checkpoints.is_finished(best):  # the best evaluation may be one after which nothing was saved
@@ -272,11 +275,17 @@ WRAPPED: dict[str, Method] = {
     "_load_rng_state": Run.load_rng_state,
     "_save_checkpoint": Run.save_checkpoint,
 }
-"""Maps Trainer method names to the `Run` methods that wrap them and receive the original method."""
+"""Maps the name of each wrapped Trainer method to the `Run` method that wraps it.
+
+The wrapper receives the Trainer's original method as an argument.
+"""
 
 
 def warn_of_passes(epochs: float, replicas: int, planned: int) -> bool:
-    """Warn and return True if more replicas train than planned, so that samples are used more often."""
+    """Warn and return True if more replicas are training than planned.
+
+    Each sample is then used more often than the script intends.
+    """
     if replicas > planned:
         logger.warning(
             "%d replicas are training, but an epoch is sized for %d, so num_train_epochs=%g makes %.3g "
