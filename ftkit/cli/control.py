@@ -32,7 +32,10 @@ T = TypeVar("T")
 
 _LOOK_AGAIN_S = 0.1
 _FEW = 10
-"""The maximum number of other groups to check for a concurrent drain or evict request."""
+"""The maximum number of other groups that are checked before a request is written.
+
+The check detects whether one of those groups is being drained or evicted at the same time.
+"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -122,9 +125,10 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
 
 
 def _others(job: Job, name: str) -> list[str] | None:
-    """Return the groups other than `name` that hold the training state and are not leaving.
+    """Return the other groups that would still hold the training state if the group `name` left.
 
-    Return None if there are none and `name` holds the state, which would then be lost if `name` left.
+    Groups that are already leaving do not count. Return None if `name` holds the state and no other group
+    counts. In that case, removing `name` would lose the state.
     """
     holders = [] if job.finished is not None else holders_of_state(job)
     leaving = {r for r, ticket in job.tickets.items() if ticket.leaving}
@@ -150,9 +154,10 @@ def holders_of_state(job: Job) -> list[str]:
 
 
 def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> str:
-    """Write a drain or evict request to etcd, and return the ID of the group's current run (incarnation).
+    """Write a drain or evict request for the replica group `name` to etcd.
 
-    Raise FtkitError if the replica group is not live, or if one of `others` is asked to leave concurrently.
+    Return the group's incarnation, which is an id that changes with every restart. Raise FtkitError if the
+    group is not live. Also raise FtkitError if a group in `others` is asked to leave at the same time.
     """
     from ftkit.etcd.client import Put, Unchanged
 

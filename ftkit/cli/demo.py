@@ -113,7 +113,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _setup(args: argparse.Namespace, script: Path, folder: Path) -> Setup:
-    """Return the setup of a job whose model is large enough to learn something."""
+    """Return the configuration of the demo's training job.
+
+    The model is large enough for the loss to fall during the demo.
+    """
     return Setup(
         folder=folder,
         groups=args.groups,

@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 PROBE_S = 3.0
 SLOW_S = 0.1
-"""The request latency in seconds above which a lease of a few seconds may expire under load."""
+"""The latency, in seconds, above which etcd counts as slow.
+
+If a slow etcd is under load, a lease of a few seconds may expire before it is renewed.
+"""
 DEFAULT_QUOTA = 2 << 30
 MOST_OFFSET_S = 2.5
 
@@ -254,8 +257,8 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
 def judge_version(version: str, *, own: bool = False) -> Finding:
     """Check an etcd server's version.
 
-    `own` is True for an embedded etcd. Its data lasts for only one run, so the releases that can corrupt data
-    after a crash are accepted.
+    Some etcd releases can corrupt data after a crash. These releases are accepted if `own` is True, which
+    means that ftkit started the server itself. Such a server keeps its data for only one run.
     """
     name, numbers = "etcd version", release(version)
     if (3, 5, 0) <= numbers <= (3, 5, 2):

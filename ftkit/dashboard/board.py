@@ -71,7 +71,7 @@ class Board:
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
 
     def listed(self, keys: Iterable[KV], history: Iterable[KV], wall: float) -> None:
-        """Apply a full read of the watched key range.
+        """Update the board after all watched keys have been read from etcd.
 
         `history` holds the etcd entries of the past quorums that have not been displayed yet.
         """
@@ -88,9 +88,10 @@ class Board:
             self._tell(self.timeline.changed(change.key, change.value), wall)
 
     def untold(self, keys: Iterable[KV]) -> tuple[str, str] | None:
-        """Return the etcd key range of the quorums not displayed yet, or None if there are none.
+        """Return the etcd key range of the quorums that have not been displayed yet.
 
-        `keys` is a full read of the watched range, which includes the current quorum.
+        Return None if there are no such quorums. `keys` holds all watched etcd entries, including the entry
+        of the current quorum.
         """
         value = next((kv.value for kv in keys if kv.key == self._keys.quorum), b"")
         quorum, spans = decode(value, Quorum), self.timeline.spans

@@ -43,7 +43,11 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     entered_with: str = ""
     """The state version with which the group entered the current quorum."""
     step: int | None = None
-    """The quorum's step, or None if the group still has to heal or is not in the quorum."""
+    """The step that the quorum has reached.
+
+    The value is None if the group is outside the quorum, or still has to receive the training state from a
+    peer.
+    """
     num_ranks: int = 1
     behind: str = ""
     """A description of the rank that the group's other ranks are waiting for."""
@@ -100,7 +104,11 @@ class Report(Summary, frozen=True, kw_only=True):
 
 
 class Dater:
-    """A record, kept across reports, of when each join request and each missing member was first seen."""
+    """A tracker of how long join requests have been pending and how long members have been missing.
+
+    The tracker remembers when it first saw each request and each absence. Reuse one tracker for successive
+    reports.
+    """
 
     def __init__(self) -> None:
         self._tickets: dict[tuple[str, str, int], float] = {}
@@ -110,8 +118,8 @@ class Dater:
     def view(self, job: Job, policy: Policy, now: float) -> View:
         """Return the `View` of the job that the quorum function `decide` takes as input.
 
-        The age of the join requests (tickets) that exist at the first call is unknown. They are treated as
-        having already waited for the whole `gather_window`.
+        On the first call, the age of the existing join requests is unknown. Those requests are treated as if
+        they had already waited for the whole `gather_window`.
         """
         bare = View(
             members=job.members,
@@ -202,7 +210,11 @@ def _why_stalled(job: Job, quorum: Quorum) -> str:
 
 
 def _hang(job: Job, replica_id: str) -> str:
-    """Return a description of a group's hang if its keeper removed it from the job for that, or else ""."""
+    """Describe the hang for which a replica group was removed from the job.
+
+    The group's keeper (sidecar agent) performs such a removal. Return "" if the group was not removed for
+    hanging.
+    """
     stats = job.stats.get(replica_id)
     if stats is None or not stats.hang or replica_id in job.members:
         return ""
@@ -226,10 +238,10 @@ def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
 
 
 def _newest(job: Job) -> tuple[Version | None, float]:
-    """Return the newest state version that the current quorum has reached, and when that was reported.
+    """Return the newest state version of the current quorum, and the time at which it was reported.
 
-    All members commit each step together, so a version that any one member published, or had when it left,
-    holds for the whole quorum.
+    A member reports its version in its metrics, and also when leaving the job. All members commit each step
+    together, so a report from any one member is valid for the whole quorum.
     """
     quorum = job.quorum
     if quorum is None or not quorum.seats:
@@ -275,7 +287,11 @@ def _member(
     *,
     full: bool = False,
 ) -> Member:
-    """Describe one group: a quorum member, which may be gone, or a live group outside the quorum."""
+    """Return the status of one replica group.
+
+    The group is either a member of the current quorum, or a running group outside the quorum. A quorum member
+    may have exited since the quorum was formed.
+    """
     if seat is not None and not is_live(view, seat):
         state, note = _end(job, seat)
         return Member(
@@ -361,6 +377,9 @@ def remark(member: Member) -> str:
 
 
 def _drift(stats: Stats) -> str:
-    """Describe when and how often a member's state diverged from its peers and was healed."""
+    """Describe when and how often a member's state differed from the state of its peers.
+
+    The text also says that the state was repaired. Return "" if the state never differed.
+    """
     often = "" if stats.drifted == 1 else f" ({stats.drifted} times so far)"
     return f"its state diverged at step {stats.drifted_at}{often}, and was healed" if stats.drifted else ""

@@ -53,7 +53,10 @@ class Server(http.server.ThreadingHTTPServer):
         self.feed = feed
         self.closed = threading.Event()
         self.streams = threading.Semaphore(MAX_THREADS // 2)
-        """The limit on event streams, which keeps threads available for other requests."""
+        """A semaphore that limits the number of open `/events` connections.
+
+        Each such connection occupies a thread. The limit keeps threads available for other requests.
+        """
         self.guard = Guard((*names, *(() if is_address(host) else (host,))))
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)

@@ -34,15 +34,19 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     replica_id: str = ""
     epoch: int = 0
     time: float | None = None
-    """The Unix time of the event, if its etcd value records one.
+    """The Unix time of the event, or None if etcd holds no time for the event.
 
-    None means that the event happened just now, or at an unknown time if `earlier` is set.
+    An event without a time normally happened just now. If `earlier` is set, the event happened at an unknown
+    time in the past.
     """
     earlier: bool = False
     """Whether the event happened before the watch began."""
 
     def stamped(self, now: float) -> Moment:
-        """Return the event with `now` as its time, unless it already has a time or predates the watch."""
+        """Return the event with a missing time set to `now`.
+
+        An event that happened before ftkit began to watch etcd is returned unchanged.
+        """
         return msgspec.structs.replace(self, time=now) if self.time is None and not self.earlier else self
 
 
@@ -98,7 +102,10 @@ class Timeline:
         return [] if moment is None else [moment]
 
     def _order(self, key: str) -> tuple[int, str]:
-        """Return a sort key that puts the history first, then departed and live groups, then the rest."""
+        """Return a sort key for an etcd key.
+
+        Quorums sort first. Departed groups come next, then live groups, and then all other keys.
+        """
         order = ("timeline", "epoch", "departed", "members", "tickets", "control", "abort")
         section = key.removeprefix(self._prefix).partition("/")[0]
         return (order.index(section) if section in order else len(order)), key

@@ -133,8 +133,8 @@ def _lives(lines: Iterable[Line]) -> list[list[Line]]:
 def _beginning(life: list[Line]) -> tuple[int, int, bool]:
     """Return a sort key that orders processes by the quorum id and step of their first commit.
 
-    The key uses no clock. If log rotation has split the lines of a process and the keys tie, the part with
-    the `start` line sorts first.
+    The key does not depend on any clock. Log rotation can split the lines of one process into several parts.
+    If two parts have the same quorum id and step, the part with the `start` line sorts first.
     """
     first = next((line for line in life if line.committed), life[-1])
     return first.state.epoch, first.state.step, life[0].type != "start"

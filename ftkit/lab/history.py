@@ -141,8 +141,8 @@ class History:
     def together(self, replicas: Iterable[str], after_quorum: int = 0) -> bool:
         """Return whether the given replicas, and no others, are training together.
 
-        This is the case if the latest commits of all their ranks belong to one quorum that consists of
-        exactly these replicas and has an id above `after_quorum`.
+        The latest commit of every rank of these replicas must belong to the same quorum. That quorum must
+        consist of exactly these replicas. The quorum's id must be above `after_quorum`.
         """
         names = tuple(sorted(replicas))
         last = [step for name in names for step in self.last_commits(name)]
@@ -157,11 +157,11 @@ class History:
     # -- lineage ---- -----------------------------------------------------------------------------------
 
     def lineage(self) -> list[Line]:
-        """Return the committed steps that contributed to the final model, with one line per step number.
+        """Return one journal line for each committed step that contributed to the final model.
 
-        Committed steps are left out if their result was lost, so that a later quorum had to repeat them. One
-        step is lost if the only replicas that knew of its commit died. Many steps are lost if the job resumed
-        from a checkpoint.
+        The result of a committed step can be lost, and a later quorum then repeats the step. Such lost steps
+        are left out. A single step is lost if all replicas that knew of the commit have died. Many steps are
+        lost if the job resumes from a checkpoint.
         """
         found: list[Line] = []
         for line in sorted(self.commits_of_all, key=lambda line: (line.epoch, line.step)):

@@ -62,11 +62,12 @@ def environment(settings: Mapping[str, object]) -> dict[str, str]:
 
 
 class Launch:
-    """A running `ftkit launch` process, and a context manager that stops it.
+    """A running `ftkit launch` process. As a context manager, this object stops the launcher on exit.
 
-    The launcher dies with this process and leaves no children behind (see `ftkit.launcher`). It receives only
-    the given settings, because the user's own settings belong to a different job. `wrap` is a command prefix
-    that runs the launcher elsewhere, such as in a network namespace.
+    The launcher dies when the calling process dies, and leaves no children behind (see `ftkit.launcher`). The
+    launcher receives only the given settings. Settings in the user's environment are ignored, because they
+    belong to a different job. `wrap` is a command prefix that runs the launcher elsewhere, such as in a
+    network namespace.
     """
 
     def __init__(
@@ -243,7 +244,11 @@ class LocalJob:
         self.launch(name, self.etcd.urls)
 
     def together(self) -> bool:
-        """Return True if all groups commit in one quorum and each has committed since its last fault."""
+        """Return True if the job has fully recovered.
+
+        All groups must be committing steps in the same quorum. Each group must have committed a step since
+        the last fault that affected the group. No fault may be active or pending.
+        """
         busy = self.lasting or self.waiting
         return not busy and self.history.together(self.names) and self.fit() == set(self.names)
 

@@ -58,9 +58,9 @@ class Line(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
     learnt: float = 0.0
-    """With LocalSGD or DiLoCo, the number of inner steps that the replica's own model reflects."""
+    """How many inner steps have contributed to the replica's own model (LocalSGD and DiLoCo only)."""
     shared: float = 0.0
-    """With LocalSGD or DiLoCo, the number of inner steps that the global (averaged) parameters reflect."""
+    """How many inner steps have contributed to the global, averaged model (LocalSGD and DiLoCo only)."""
     training: int = 0
     """The number of samples in the training set."""
     error: str = ""

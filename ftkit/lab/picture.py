@@ -19,7 +19,11 @@ from ftkit.lab.journal import Line
 
 WIDTH, LEFT, RIGHT = 880, 84, 868
 PACE, LOSS, LANE = (48, 150), (170, 260), 24
-"""The (top, bottom) pixels of the throughput plot and of the loss plot, and the height of a replica's row."""
+"""The vertical layout of the chart, in pixels.
+
+`PACE` is the (top, bottom) of the throughput plot. `LOSS` is the (top, bottom) of the loss plot. `LANE` is
+the height of one replica's row.
+"""
 FLOOR = LOSS[1] + 10
 COLUMN_S = 0.5
 MAX_LABELS = 4
@@ -50,9 +54,10 @@ class Mark:
 
 
 def paces(times: Sequence[float], num: int) -> list[float]:
-    """Return the steps per second in `num` equal intervals between the first step and the last.
+    """Divide the run into `num` equal intervals, and return the steps per second in each interval.
 
-    Each step is spread over the whole time since the previous step, so that pauses are clearly visible.
+    The run lasts from the first step to the last step. A step counts as even progress over the whole time
+    since the previous step. A pause therefore shows clearly as a low rate.
     """
     edges = np.linspace(times[0], times[-1], num + 1)
     steps: list[float] = np.diff(np.interp(edges, times, range(len(times)))).tolist()

@@ -86,7 +86,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
 def _evals(history: History) -> list[tuple[int, float]]:
     """Return (steps per group, held-out loss) for each logged evaluation.
 
-    Evaluations of the first synchronization round are left out, because that round only assigns samples.
+    Evaluations of the first DiLoCo synchronization are left out. That synchronization only assigns samples to
+    the groups.
     """
     lines = [line for name in history.replicas for line in history.lines(name, "eval")]
     return [(round(line.shared), line.loss) for line in lines if line.shared]

@@ -37,7 +37,9 @@ Cost = tuple[float, float]
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run the DiLoCo benchmark and return its results.
 
-    Groups are killed `args.trials` times between synchronization rounds, and equally often during a round.
+    The benchmark kills one replica group at a time. It makes `args.trials` kills while the groups are
+    averaging their parameters. It makes another `args.trials` kills while the groups are training
+    independently.
     """
     if args.link:
         return far.measure(args, progress)
@@ -78,8 +80,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
 def _measure_speeds(args: Namespace, progress: Progress) -> Row:
     """Train groups of different speeds together, to check that slow groups do not delay a fast one.
 
-    Each group computes for `period_ms` divided by its speed per step, and does not wait for the other groups
-    (`fragment_sync_delay=None`).
+    One step of a group takes `period_ms / speed` milliseconds. No group waits for the other groups, because
+    `fragment_sync_delay` is None.
     """
     args.groups, args.quantize = len(args.speeds), None
     fastest = args.speeds.index(max(args.speeds))
@@ -159,9 +161,10 @@ class LocalTraining(LocalJob):
         return alone, costs
 
     def costs_of_step(self, names: Sequence[str]) -> list[Cost]:
-        """Return each group's seconds and bytes per inner step, with synchronization amortized.
+        """Return the average time and the average bytes sent per inner step, for each group.
 
-        `names` must list all groups that are currently training.
+        The averages include the cost of synchronization. Times are in seconds. `names` must list all groups
+        that are currently training.
         """
         since, found = time.monotonic(), []
         self.wait_rounds(names, ROUNDS + 2, since, len(names))
@@ -173,7 +176,10 @@ class LocalTraining(LocalJob):
         return found
 
     def kill(self, victim: str, *, in_round: bool, dice: random.Random) -> Row:
-        """Kill a group once all groups train together, and return the cost to the survivors."""
+        """Wait until all groups train together, and then kill the group `victim`.
+
+        Return how long the surviving groups paused, and how many inner steps they lost.
+        """
         members, survivors = len(self.names), [name for name in self.names if name != victim]
         self.wait_rounds(self.names, 2, time.monotonic(), members)
         if not in_round:
@@ -192,8 +198,9 @@ class LocalTraining(LocalJob):
     def _lost(self, name: str, killed_at: float) -> float:
         """Return how many inner steps the surviving group `name` lost because a peer was killed.
 
-        The loss is measured after the first synchronization round that follows the kill. Averaging moves
-        progress between the survivors, so only the sum of this value over all survivors is exact.
+        The steps are counted after the first synchronization that follows the kill. Parameter averaging mixes
+        the progress of the survivors, so the count for one group is approximate. The sum over all survivors
+        is exact.
         """
         merged = self.rounds(name, killed_at, len(self.names) - 1)[0]
         steps = [step for step in self.history.commits(name) if step.monotonic <= merged.monotonic]

@@ -22,9 +22,10 @@ from ftkit.lab.oracle.survivors import pauses
 
 TRAINER = Path(__file__).with_name("trainer.py")
 MODEL = {"device": "cpu", "backend": "gloo", "width": 64, "model_mib": 0}
-"""The settings of a tiny model (a few kB), so that recovery and not computation dominates the time.
+"""The settings of a tiny model of a few kB.
 
-The state that `--state-mib` adds is transferred during a heal, but is not trained.
+Computation takes almost no time with this model, so the measurements mostly show recovery. `--state-mib` adds
+extra state. The extra state is not trained, but is sent to each replica that rejoins.
 """
 FAULTS = {
     "kill": "kill",

@@ -101,7 +101,10 @@ def memcpy() -> Way:
 
 @functools.cache
 def _shared(same_host: bool) -> HTTPTransport:
-    """Return a cached transport that all methods share, so that all snapshots reuse the same memory."""
+    """Return a cached HTTP transport.
+
+    The transfer methods share this transport, so that every copy of the state reuses the same memory.
+    """
     return HTTPTransport(token="bench", same_host=same_host)
 
 
@@ -167,7 +170,11 @@ def gloo(devices: int) -> Way:
 
 
 def torchft(chunks: int) -> Way:
-    """Return a method that uses torchft's HTTP transport, including the caller's copy into the model."""
+    """Return a transfer method that uses torchft's HTTP transport.
+
+    With that transport, the caller must copy the received tensors into the model. The method includes this
+    copy.
+    """
     # torchft is optional, so it is imported dynamically: its types are available only where it is installed.
     theirs = importlib.import_module("torchft.checkpointing.http_transport")
     limit = timedelta(seconds=LIMIT_S)

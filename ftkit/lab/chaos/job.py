@@ -19,9 +19,9 @@ from ftkit.lab.journal import Line
 from ftkit.lab.processes import keepers_of
 
 ETCD = "etcd"
-"""The name that stands in for a replica name when a fault targets etcd or all groups.
+"""The name that is used instead of a replica name when a fault targets etcd or all groups.
 
-It is also the name of the simulated host on which etcd and its proxies run.
+The simulated host that runs etcd and the etcd proxies has the same name.
 """
 GAUGE_EVERY_S = 5.0
 
@@ -40,9 +40,11 @@ class ChaosJob(LocalJob):
     """A local job that supports every kind of fault."""
 
     def __init__(self, setup: Setup, *, machines: bool = False, **link: float) -> None:
-        """Prepare the job. With `machines`, each group gets a network namespace (see `netns.missing`).
+        """Prepare the job without starting it.
 
-        `link` holds the bandwidth and latency arguments of `Machines`.
+        If `machines` is True, each group runs on a simulated host, which is a network namespace.
+        `netns.missing` tells whether that is possible here. `link` holds the bandwidth and latency arguments
+        of `Machines`.
         """
         super().__init__(setup)
         self.gauges = Gauges()

@@ -42,7 +42,11 @@ class ChaosReport(msgspec.Struct, kw_only=True):
 
 
 def as_bars(report: ChaosReport) -> str:
-    """Return a text bar chart of steps per second, capped at the fault-free rate, with faults marked."""
+    """Return a text bar chart of the steps per second over time.
+
+    A bar of full height means that the job ran at least as fast as it does without faults. A `^` marks each
+    fault.
+    """
     num = max(1, min(COLUMNS, int(report.seconds)))
     unit, top = report.seconds / num or 1.0, report.fault_free_steps_per_s or 1.0
     commits = Counter(int(at / unit) for at in report.commits)

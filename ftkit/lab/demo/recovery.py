@@ -46,11 +46,11 @@ class Return(msgspec.Struct, frozen=True, kw_only=True):
     healed_bytes: int
     heal_s: float
     pause_ms: dict[str, float]
-    """The pause that the rejoining replica caused for each other replica, in milliseconds.
+    """How long each other replica paused when this replica rejoined, in milliseconds.
 
-    A pause runs from the last commit before the rejoin to the first commit after it. With LocalSGD or DiLoCo,
-    this field and `Recovery.pause_ms` instead hold the longest gap between two inner steps around those
-    commits.
+    A pause runs from the last commit before the rejoin to the first commit after the rejoin. With LocalSGD or
+    DiLoCo, the pause is instead the longest gap between two inner steps around those commits. The same rule
+    applies to `Recovery.pause_ms`.
     """
 
 
@@ -80,7 +80,7 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     pause_ms: dict[str, float]
     """For each survivor, the time from its last commit in the old quorum to its first in the new one."""
     repeated_steps: int
-    """The number of steps that failed to commit and were retried, on the survivor that had the most."""
+    """The largest number of steps that any one surviving replica had to retry after a failed commit."""
     back: Return | None
 
     @property
@@ -176,8 +176,9 @@ def _between(lines: Iterable[Line], since: float, until: float) -> list[Line]:
 
 
 def _across(steps: list[Line], quorum_id: int) -> tuple[Line, Line] | None:
-    """Return a replica's last commit in a quorum up to `quorum_id`, and its first commit in a later one.
+    """Return the two consecutive commits of a replica that surround the end of quorum `quorum_id`.
 
+    The first commit belongs to that quorum or an earlier one. The second commit belongs to a later quorum.
     Return None if there is no such pair, or if the replica restarted between the two commits.
     """
     for before, after in itertools.pairwise(steps):

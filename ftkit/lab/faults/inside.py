@@ -135,7 +135,11 @@ class Saboteur:
         return order
 
     def _carry_out(self, order: Order) -> None:
-        """Log the fault and then inject it, so that the journal never shows a death without its cause."""
+        """Log the fault, and then inject it.
+
+        Logging comes first because the fault may kill this process. The journal must show why the process
+        died.
+        """
         kind = "SIGKILL" if order.act == "kill" else order.act
         logger.warning("injecting fault %s in phase %s", kind, order.phase)
         write(self._journal, "fault", kind=kind, phase=order.phase, replica=self._replica, pid=os.getpid())

@@ -109,7 +109,10 @@ TAKES_TWO = ("kill-in-reform", "kill-in-closing", "kill-source")
 LOCAL = ("kill-in-snapshot", "kill-in-round", "kill-in-merge")
 """The faults that apply only to local training."""
 HANGS = tuple(name for name in TABLE if name.startswith("hang-"))
-"""The fault kinds that hang a trainer. They are off by default, as each stalls the job for `timeout`."""
+"""The fault kinds that make a trainer hang.
+
+These faults are off by default, because each one stalls the job until the `timeout` setting expires.
+"""
 NOT_LOCAL = ("nan", "corrupt", *HANGS)
 """The faults that do not apply to local training."""
 ASKED_FOR = ("nan", "corrupt", "net-flip")

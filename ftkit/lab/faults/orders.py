@@ -53,7 +53,10 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     act: str
     phase: str
     chance: float = 0.0
-    """A number from 0 to 1 that selects the moment of a kill within the phase, or the bit to flip."""
+    """A random number from 0 to 1 that decides the details of the fault.
+
+    For a kill, the number selects the moment within the phase. For a bit flip, the number selects the bit.
+    """
     lasting: float = 0.0
     """The number of seconds for which the trainer holds the GIL or hangs. For a hang, 0 means forever."""
 

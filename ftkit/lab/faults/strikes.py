@@ -46,7 +46,10 @@ class Lasting:
         self._faults.append((time.monotonic() + seconds, victim, undo))
 
     def take_back(self, *, all: bool = False) -> None:
-        """Undo the expired faults, or with `all` every fault, so that no process stays frozen."""
+        """Undo the faults whose duration has elapsed.
+
+        If `all` is True, undo every active fault, so that no process stays frozen.
+        """
         now = time.monotonic()
         due = [fault for fault in self._faults if all or fault[0] <= now]
         self._faults = [fault for fault in self._faults if fault not in due]

@@ -34,11 +34,11 @@ def no_step_undone(history: History) -> Outcome:
 
 
 def all_is_sent_once(history: History) -> Outcome:
-    """Check that each synchronization round applies the replicas' progress exactly once (invariant L2).
+    """Check that each synchronization applies the replicas' progress exactly once (invariant L2).
 
-    Each replica contributes some number of inner steps to a round. The step counter of the global parameters
-    must grow by the weighted mean of these numbers. Each number is also its own weight, so that all inner
-    steps count equally.
+    Each replica contributes some number `n` of inner steps to a synchronization. The replica's weight in the
+    average is also `n`, so that all inner steps count equally. The step counter of the global parameters must
+    therefore grow by `sum(n * n) / sum(n)`.
     """
     sent: dict[Version, dict[str, float]] = defaultdict(dict)
     for life in (life for life in history.lives if life.rank == 0):
@@ -61,7 +61,10 @@ def all_is_sent_once(history: History) -> Outcome:
 
 
 def _pairs(life: Life) -> list[tuple[Line, Line]]:
-    """Return the pairs of consecutive inner steps of a process, except pairs with a heal in between."""
+    """Return the pairs of consecutive inner steps of a process.
+
+    A pair is left out if the process received a peer's state between the two steps.
+    """
     found: list[tuple[Line, Line]] = []
     before: Line | None = None
     for line in life.lines:

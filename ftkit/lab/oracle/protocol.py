@@ -102,7 +102,7 @@ def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
 def steps_rise_by_one(history: History) -> Outcome:
     """Check that no step number is skipped, either within a process or in the job as a whole.
 
-    A process may jump to another step number only when it heals.
+    A process may jump to another step number only when it receives the training state from a peer.
     """
     check = Check("committed steps rise by one")
     for life in history.lives:
@@ -167,10 +167,10 @@ def agreement(history: History) -> Outcome:
 def no_superseded_commit(history: History) -> Outcome:
     """Check that a quorum commits no more steps once a later quorum has committed (invariant I3).
 
-    The check compares step numbers, and needs no clock. All members of a quorum take part in the commit vote
-    of its last step before any member enters a later quorum. The later quorum therefore starts after that
-    step, or repeats that step if all members that saw the vote's result have died. A quorum may start at an
-    earlier step only if the job resumed from a checkpoint.
+    The check compares step numbers, and needs no clock. Suppose that the last step of a quorum is N. All
+    members take part in the commit vote on step N before any member enters a later quorum. The later quorum
+    therefore normally starts at step N + 1. The later quorum repeats step N if all members that saw the
+    vote's result have died. A start before step N is allowed only if the job resumed from a checkpoint.
     """
     check = Check("nobody commits in a superseded quorum")
     steps: dict[int, list[Line]] = defaultdict(list)
@@ -212,9 +212,9 @@ def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Ve
 def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -> bool:
     """Return whether resuming from a checkpoint explains why a quorum started at step `first`.
 
-    `checkpoints` and `states` are the versions that the replicas had loaded from checkpoints and kept in
-    memory. The newest checkpoint must be from before step `first`, and no replica may have discarded a newer
-    state.
+    `checkpoints` lists the state versions that replicas had loaded from checkpoints. `states` lists the
+    versions that replicas still had in memory. The newest checkpoint must be from before step `first`. In
+    addition, no replica may have discarded a state that was newer than that checkpoint.
     """
     newest = max(checkpoints, default=None)
     given_up = [state for state in states if newest is not None and state > newest and state.step >= first]

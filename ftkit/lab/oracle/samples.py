@@ -16,7 +16,10 @@ def samples_once(history: History) -> Outcome:
     """
     most = 1 + max((life.rank for life in history.lives), default=0)
     drawn: dict[tuple[str, int], list[tuple[int, Line]]] = defaultdict(list)
-    """The journal lines of the batches loaded for each (replica, step), with the replica's rank count."""
+    """The batches that were loaded, keyed by (replica, step).
+
+    Each batch is a pair of the replica's number of ranks and the batch's journal line.
+    """
     for life in history.lives:
         for line in (line for line in life.lines if line.type == "draw"):
             drawn[line.replica, line.step].append((life.lines[0].ranks or most, line))

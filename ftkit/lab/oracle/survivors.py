@@ -69,8 +69,8 @@ def _takes_along(dead: Life, life: Life, fault: Line | None, one_clock: bool) ->
     """Return whether the death of the process `dead` explains the exit of the process `life`.
 
     The ranks of one replica group fail together, so the two processes must be different ranks of one group.
-    `fault` is the injected fault that killed `dead`. If `fault` is None, `dead` counts as the cause when its
-    journal stops abruptly and `life` then logs an error.
+    `fault` is the injected fault that killed `dead`. If `fault` is None, the journals must show two things.
+    The journal of `dead` must stop abruptly, and `life` must log an error afterwards.
     """
     if dead.replica != life.replica or dead.rank == life.rank:
         return False
@@ -84,7 +84,10 @@ def _takes_along(dead: Life, life: Life, fault: Line | None, one_clock: bool) ->
 
 
 def _stopped_together(one: Life, other: Life) -> bool:
-    """Return True if two ranks stopped at the same step, or if one of them missed only the last commit."""
+    """Return True if two ranks stopped at about the same step.
+
+    Either both ranks logged the same last commit, or one rank logged exactly one commit more.
+    """
     ours, theirs = ([None, *(line.state for line in life.commits[-2:])][-2:] for life in (one, other))
     return ours[-1] in theirs or theirs[-1] in ours
 
