@@ -26,7 +26,10 @@ class SourceProgress:
     """A description of the source's last activity."""
     failed: bool = False
     joiner: bool = False
-    """Whether this source is still fetching the state itself, and shares only the chunks it has so far."""
+    """Whether this source is itself still fetching the state.
+
+    Such a source serves only the chunks that it has received so far.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -98,11 +98,14 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._spare: torch.Tensor | None = None
         """The buffer of the last snapshot, which the next snapshot reuses."""
         self.sender: Sender | None = None
-        """The function that sends a published state over a process group when a joiner requests that."""
+        """The function that sends a published state over a process group at a fetching peer's request."""
         self._lock = threading.Lock()
         self._fetches: set[Fetch | ShardedFetch] = set()
         self._unwanted = ""
-        """The version most recently passed to `abort`, so that a fetch of it that starts later fails too."""
+        """The version that was most recently passed to `abort`.
+
+        A fetch of that version fails even if the fetch starts after the abort.
+        """
         self._closed = False
         self._pool = ThreadPool()
         self._server = Server(
@@ -172,7 +175,10 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._withdraw(whole=True, keep=keep)
 
     def _withdraw(self, *, whole: bool, keep: bool = True) -> None:
-        """Stop sharing fetched chunks with other joiners. If `whole`, also withdraw the published state."""
+        """Stop serving the chunks that this process has fetched to other fetching processes.
+
+        If `whole` is true, also withdraw the state that this process has published.
+        """
         for publication in self._board.retire(whole=whole):
             may_linger = keep and self._linger_s > 0 and not self._closed and publication.whole
             if publication.withdraw(self._drain_s, keep=may_linger):

@@ -67,7 +67,10 @@ _readv: Final = _process_vm_readv()
 
 
 def read_process(pid: int, into: Sequence[memoryview], pieces: Sequence[Piece]) -> int:
-    """Copy another process's memory into `into` until either side is exhausted; return the byte count."""
+    """Copy the memory ranges `pieces` of process `pid` into the buffers `into`.
+
+    Stop when the buffers are full or all ranges have been copied. Return the number of bytes copied.
+    """
     if _readv is None:
         raise OSError("this system has no process_vm_readv")
     local, remote = _vectors([_piece(view) for view in into]), _vectors(pieces)
@@ -83,7 +86,7 @@ def _vectors(pieces: Sequence[Piece]) -> ctypes.Array[_Vector]:
 
 
 def rest_of(pieces: Sequence[Piece], nbytes: int) -> list[Piece]:
-    """Return the pieces without their first `nbytes` bytes."""
+    """Return the memory ranges that remain of `pieces` after the first `nbytes` bytes in total."""
     for index, (address, length) in enumerate(pieces):
         if nbytes < length:
             return [(address + nbytes, length - nbytes), *pieces[index + 1 :]]

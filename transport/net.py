@@ -12,7 +12,7 @@ unauthenticated connections ("strangers") in number, lifetime and frame size, an
 there are too many. The state itself is sent over HTTP, where every request carries the token
 (`source/server.py`); that server uses only the socket helpers of this module.
 
-This module imports only the standard library, because the keeper uses it.
+This module imports only the standard library, because ftkit's helper process (`ftkit.keeper`) uses it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ GREETING_S = 10.0
 _LENGTH: Final = struct.Struct("!I")
 _NONCE: Final = 32
 _PROVEN: Final = _NONCE + 32
-"""The byte offset of the caller's identification (hello) in its first message, after nonce and proof."""
+"""The byte offset of the client's identification in the client's first message.
+
+The identification follows the nonce and the HMAC that proves knowledge of the token.
+"""
 _SLICE_S: Final = 0.02
 _SEND_S: Final = 10.0
 """The seconds after which a send fails if the peer accepts no data."""

@@ -26,13 +26,23 @@ from transport import net
 
 FAN_OUT = 32
 ALL = 2**32 - 1
-"""The largest value of `BallotBox.reduced`, which stops peers from suspecting a deadlock with this rank."""
+"""The largest value of `BallotBox.reduced`.
+
+If a rank reports this value, its peers never suspect that they are deadlocked with that rank.
+"""
 _HEAD = struct.Struct("<IHcxI")
-"""The message header: the round, the number of values, their type (`q` or `d`), and `BallotBox.reduced`."""
+"""The format of a message header.
+
+The fields are the vote's sequence number, the number of values, the type code of the values (`q` or `d`), and
+`BallotBox.reduced`.
+"""
 _SAME = 8
 """The number of leading header bytes that must be equal on all members."""
 _WAITS = b"w"
-"""The type code of a message without values, which means that the parent is waiting for a ballot."""
+"""The type code of a message with which a parent rank tells a child that the child's vote is awaited.
+
+Such a message contains no values.
+"""
 _PEEK_BYTES = 4096
 _SLICE_S = 0.02
 _MOST_VALUES = 0xFFFF
@@ -44,10 +54,10 @@ _TOKEN_BYTES = 16
 
 
 class BallotBox:
-    """The socket connections that one rank uses for commit votes with its peers in one quorum.
+    """The socket connections over which one rank votes with its peers on whether to commit a step.
 
-    A single thread calls `configure` once and then casts the votes. Any thread may call `abort` and `close`,
-    even before `configure`.
+    The connections are valid for one quorum. A single thread calls `configure` once and then casts the votes.
+    Any thread may call `abort` and `close`, even before `configure`.
     """
 
     def __init__(self, *, timeout_s: float, hostname: str = "") -> None:
@@ -74,7 +84,7 @@ class BallotBox:
         """The ID of the thread that votes."""
         self._sending = threading.Lock()
         self._waited_in = 0
-        """The last round in which this rank notified its children that it is waiting for them."""
+        """The sequence number of the last vote in which this rank told its children that it was waiting."""
         self.words: list[bytes] = []
         """The payloads that the members exchanged at the rendezvous, in rank order."""
         self._over: str | None = None
@@ -126,7 +136,10 @@ class BallotBox:
         self._check()  # A concurrent abort may have missed the connection that was made last.
 
     def _let_in(self, link: StoreLink, expected: set[int], deadline: float) -> None:
-        """Publish a listening address in the store, and accept this rank's children in any order."""
+        """Publish a listening address in the store, and accept connections from this rank's children.
+
+        The children in the voting tree may connect in any order.
+        """
 
         def joined(peer: net.Peer, hello: bytes) -> None:
             expected.remove(int(hello))
@@ -212,9 +225,9 @@ class BallotBox:
     def is_missed(self, reduced: int) -> bool:
         """Return True if a neighbor in the voting tree is already waiting for this rank's next vote.
 
-        Only a neighbor that started fewer than `reduced` reductions counts. If this rank is waiting for a
-        reduction that the neighbor never started, the two ranks are deadlocked. Any thread may call this
-        method between two votes.
+        A neighbor counts only if it has started fewer than `reduced` reductions. The purpose is to detect a
+        deadlock: this rank may be waiting for a reduction that the neighbor never started. Any thread may
+        call this method between two votes.
         """
         for sock in self._all() if self.configured else ():
             with suppress(OSError):
@@ -271,7 +284,10 @@ class BallotBox:
         return values
 
     def _gather(self, head: bytes, body: struct.Struct, limit: float) -> dict[int, Sequence[float]]:
-        """Read the children's ballots in order of arrival, so that a dead child is noticed immediately."""
+        """Read the votes of this rank's children in the voting tree.
+
+        The votes are read in order of arrival, so that a dead child is noticed immediately.
+        """
         waiting = {sock.fileno(): (rank, sock) for rank, sock in self._children}
         if len(waiting) == 1:
             ((rank, sock),) = waiting.values()

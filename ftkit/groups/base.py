@@ -54,12 +54,13 @@ class _Absent(NamedTuple):
 
 
 class ProcessGroup(DeprecatedGroupNames, ABC):
-    """A process group whose members can change. One collective may take up to `timeout_s` seconds.
+    """A process group whose members can change.
 
-    `timeout`, a `timedelta` or seconds, is the name that torch and torchft use for the same setting.
+    One collective may take up to `timeout_s` seconds. The same limit can be passed as `timeout` instead,
+    which is the name that torch and torchft use. `timeout` is a `timedelta` or a number of seconds.
 
     Only one thread at a time may configure the group and launch collectives. Any thread may call `abort`,
-    `errored` and `close` at any moment. `prefix` must be new for each rendezvous, for example a quorum's ID.
+    `errored` and `close` at any moment. Each call of `configure` needs a new `prefix`, such as a quorum's ID.
     """
 
     takes_host_tensors: ClassVar[bool] = True
@@ -85,7 +86,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     @abstractmethod
     def _build(self, attempt: Attempt) -> Session:
-        """Connect to the peers and build a session. This runs on the attempt's own thread."""
+        """Connect to the peers, and return a `Session` that wraps a new torch process group.
+
+        This method runs on the background thread of the rendezvous attempt.
+        """
 
     def configure(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> None:
         """Form a group of `size` ranks through a rendezvous at `store` (host:port) under `prefix`.

@@ -13,19 +13,26 @@ from ftkit.groups.base import ProcessGroup
 from ftkit.groups.halves import HalvedWork
 
 _MOST_RANKS, _MOST_BYTES = 8, 4096
-"""The largest group and tensor for a direct sum, which beyond that sends far more data than the ring."""
+"""The maximum group size and tensor size for an all-reduce in one round of communication.
+
+Above these limits, that method sends far more data than a ring all-reduce.
+"""
 
 
 def is_small(tensor: torch.Tensor, group: ProcessGroup) -> bool:
-    """Return True if the tensor is small enough that a direct sum beats the ring all-reduce.
+    """Return True if the tensor is small enough to be summed with a single all-to-all.
 
-    All ranks get the same answer. The answer is always False for NCCL, which optimizes small tensors itself.
+    For such a tensor, the all-to-all is faster than a ring all-reduce. All ranks get the same answer. The
+    answer is always False for NCCL, which has its own optimization for small tensors.
     """
     return 0 < tensor.nbytes <= _MOST_BYTES and group.takes_host_tensors and group.size <= _MOST_RANKS
 
 
 class _Buffers:
-    """The send and receive buffers of one direct sum, cached because allocating is slower than adding."""
+    """The send and receive buffers for summing one small tensor.
+
+    The buffers are cached, because allocating them takes longer than the addition.
+    """
 
     def __init__(self, like: torch.Tensor, size: int) -> None:
         self.copies, received = (like.new_empty((size, *like.shape)) for _ in range(2))
@@ -44,8 +51,8 @@ _MOST_SPARE = 32
 class DirectWork(HalvedWork):
     """A pending sum of a small flat tensor, done with one all-to-all and a local addition.
 
-    Unlike other `HalvedWork` subclasses, this class launches only one collective, so it starts in the second
-    phase.
+    The base class `HalvedWork` normally runs two collectives in a row. This class needs only one, and treats
+    the all-to-all as the second of the two.
     """
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:

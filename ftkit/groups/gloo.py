@@ -37,7 +37,7 @@ _TRIED_S = 0.002
 """The CPU time, in seconds, that gloo's I/O thread needs to poll all its connections many times."""
 
 _SETTLED_S = 0.1
-"""The maximum seconds to spend identifying a new gloo device's socket or thread among several candidates."""
+"""The time limit in seconds for finding out which socket or thread belongs to a new gloo device."""
 
 _LOOK_S = 0.05
 """The seconds between checks of whether the abandoned operations of an ended session have completed."""
@@ -94,10 +94,11 @@ class _Device:
         return [self._poller, self._listener.fd, *(d.fd for d in self.connections() if sockets.is_open(d))]
 
     def hang_up_on_ourselves(self, size: int) -> None:
-        """Unblock gloo while it waits for peers to connect, by connecting as each peer and disconnecting.
+        """Unblock a gloo device that is waiting for its peers to connect.
 
-        In gloo's handshake, a peer identifies itself by sending the zero-based index of the connection
-        (gloo's "pair") that it wants.
+        This method connects to the device once for each peer, pretends to be that peer, and disconnects. In
+        gloo's handshake, a peer identifies itself by sending the zero-based index of a connection. gloo calls
+        such a connection a "pair".
         """
         sock = None if self._listener is None else sockets.borrow(self._listener)
         if sock is None:

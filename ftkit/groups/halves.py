@@ -22,14 +22,17 @@ class HalvedWork(Work):
     """
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:
-        """Prepare a reduction into `tensor`. The subclass launches the first phase as `_inner`."""
+        """Prepare a reduction into `tensor`.
+
+        The subclass must launch the first collective and store its Work in `_inner`.
+        """
         super().__init__()
         self._group, self._session, self._tensor = group, group.session(), tensor
         self._inner: Work
         self._turned = self._done = False
 
     def _turn(self) -> Work:
-        """Launch the second phase from the results of the first phase."""
+        """Launch the second collective, using the results of the first collective."""
         raise NotImplementedError
 
     def _end(self) -> None:
@@ -57,7 +60,10 @@ class HalvedWork(Work):
         return True
 
     def _check(self) -> None:
-        """Raise after an abort, because the tensor and the group may now belong to the next quorum."""
+        """Raise Aborted if the process group has been aborted.
+
+        After an abort, the tensor and the process group may already be in use for the next quorum.
+        """
         if self._session.aborted is not None:
             raise Aborted(self._session.aborted)
 

@@ -107,8 +107,9 @@ def codec_of(quantize: Quantize) -> Codec | None:
 class QuantizedWork(HalvedWork):
     """A pending quantized sum.
 
-    If `sent` is given, it receives this rank's effective contribution after quantization, for error feedback.
-    The `sent` tensors of all ranks add up to the result.
+    `sent` is an optional output tensor for error feedback. The tensor is filled with the values that this
+    rank actually contributed to the sum, after quantization. The `sent` tensors of all ranks add up to the
+    result.
     """
 
     def __init__(
@@ -119,7 +120,10 @@ class QuantizedWork(HalvedWork):
         self._rank, ranks = group.rank, group.size
         blocks = -(-tensor.numel() // codec.block)
         self._count = -(-blocks // ranks) * codec.block
-        """The number of values in each rank's part."""
+        """The number of values that each rank sums.
+
+        The tensor is split into one part of this size per rank.
+        """
         size = codec.num_bytes(self._count)
         self._mine, self._theirs = (
             torch.empty(ranks, size, dtype=torch.uint8, device=tensor.device) for _ in range(2)
@@ -138,7 +142,10 @@ class QuantizedWork(HalvedWork):
         self._inner = group.alltoall_single(self._theirs, self._mine, [1] * ranks, [1] * ranks)
 
     def _turn(self) -> Work:
-        """Add up this rank's part from all ranks in rank order, and send the sum to all ranks."""
+        """Sum the part of the tensor that is assigned to this rank, and send the sum to all ranks.
+
+        The contributions of the ranks are added in rank order.
+        """
         total, part = self._parts[0], self._parts.new_empty(self._count)
         for rank, data in enumerate(self._theirs):
             if rank == 0:

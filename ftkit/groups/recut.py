@@ -29,7 +29,10 @@ Piece = tuple[int, Box]
 
 
 class Shares:
-    """A table that gives the slice (box) of each model tensor held by each rank of a reduction."""
+    """A table of which slice of each model tensor each rank holds.
+
+    The table covers all ranks that take part in one reduction.
+    """
 
     def __init__(self, plane: Plane, boxes: Sequence[Sequence[Box]]) -> None:
         """Build the table from `boxes`, which is indexed by rank and then by tensor.
@@ -96,7 +99,11 @@ class RecutWork(HalvedWork):
         self._inner = self._exchange(forth=True)
 
     def _exchange(self, *, forth: bool) -> Work:
-        """Send shards to the ranks that compute the sums if `forth` is true; otherwise send the sums back."""
+        """Start one of the two data exchanges of the sum.
+
+        If `forth` is true, the shards are sent to the ranks that compute the sums. Otherwise, those ranks
+        send the sums back.
+        """
         plane, numbers = self._shares.plane, self._numbers
         adds = plane.rank in self._adders
         going: list[list[Piece]] = [[] for _ in range(plane.size)]
@@ -115,12 +122,12 @@ class RecutWork(HalvedWork):
         return self._group.alltoall_single(self._data, torch.cat([self._tensor.new_empty(0), *sent]), *sizes)
 
     def _mine(self, piece: Piece) -> torch.Tensor:
-        """Return the view of this rank's bucket that holds a piece."""
+        """Return a view of the part of this rank's bucket that holds the given tensor slice."""
         at, box = piece
         return self._views[at][box.within(self._shares.box(self._numbers[at]))]
 
     def _came(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield the local view and the received values of each piece that has arrived."""
+        """Yield a pair for each received tensor slice: its view in this rank's bucket, and the values."""
         start = 0
         for piece in self._coming:
             _, box = piece

@@ -45,9 +45,10 @@ class Session(ABC):
 
     @abstractmethod
     def sever(self) -> bool:
-        """Make all pending and future operations fail. This method may be called repeatedly.
+        """Make all pending and future operations fail.
 
-        Return True if nothing can write to a tensor once the pending collectives have ended.
+        Return True if the pending collectives are the only operations that may still write to a tensor. This
+        method may be called repeatedly.
         """
 
     @abstractmethod
@@ -112,18 +113,19 @@ class Session(ABC):
     def ended(self, work: Work) -> None:
         """Remove a collective from the pending list.
 
-        The Work's own state is not enough, because gloo completes a collective's future before its Work.
+        gloo completes a collective's future before it marks the Work as completed. Polling the Work could
+        therefore report a finished collective as still pending.
         """
         self._on_release.pop(work, None)
         with suppress(ValueError):  # Another thread has already removed it.
             self.pending.remove(work)
 
     def free(self) -> None:
-        """Drop the reference to torch's process group, which destroys that group.
+        """Destroy torch's process group by dropping the reference to it.
 
-        If an operation was abandoned, the destructor blocks until the operation times out. Work objects refer
-        to this session, so without this method the destructor would block whichever thread drops the last
-        Work.
+        If an abort left an operation blocked, torch's destructor blocks until that operation times out. This
+        method lets the caller choose the thread that blocks. Work objects refer to this session, so the
+        destructor would otherwise run on whichever thread drops the last Work.
         """
         self.backend = None
 
@@ -135,9 +137,9 @@ class Session(ABC):
         return GroupWork(inner, self)
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Register `callback` to run if `work` is still pending when an abort releases the session.
+        """Register `callback` to run if `work` is still pending when an abort completes.
 
-        If the session has already been released, the callback runs immediately.
+        If an abort has already completed, the callback runs immediately.
         """
         self._on_release[work] = callback
         if self.released:

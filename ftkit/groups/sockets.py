@@ -34,7 +34,10 @@ _EPOLL_CTL_MOD = 3
 
 
 class Descriptor(NamedTuple):
-    """An open file: its descriptor number, and the inode that proves that the number was not reused."""
+    """An open file, identified by its descriptor number and its inode.
+
+    The inode reveals whether the descriptor number has since been reused for another file.
+    """
 
     fd: int
     inode: int
@@ -42,7 +45,10 @@ class Descriptor(NamedTuple):
 
 @lru_cache(maxsize=1)
 def supported() -> bool:
-    """Return True if this system lists the targets of an epoll instance (Linux does, gVisor does not)."""
+    """Return True if the system can list the files that an epoll instance watches.
+
+    Linux can list them, but gVisor cannot.
+    """
     if not os.path.isdir(_FD) or not hasattr(select, "epoll"):
         return False
     one, other = socket.socketpair()
@@ -176,9 +182,10 @@ def ran_s(thread: int) -> float:
 
 
 def hush(poller: int, descriptor: Descriptor) -> None:
-    """Make an epoll instance report this descriptor only once more, until it is rearmed.
+    """Make an epoll instance report this descriptor at most once more.
 
-    The user data that is registered with the descriptor (its owner's pointer) stays unchanged.
+    Reports resume when the descriptor is rearmed with `epoll_ctl`. The pointer that was registered with the
+    descriptor as epoll user data stays unchanged.
     """
     for watched, data in _watched(poller):
         if watched == descriptor:

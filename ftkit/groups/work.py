@@ -43,12 +43,15 @@ class Owner(Protocol):
         """Record a failed operation, and return the error that its caller should see."""
 
     def ended(self, work: Work) -> None:
-        """Remove a collective from the pending list. gloo completes a future before the matching Work."""
+        """Remove a collective from the pending list.
+
+        This call is needed because gloo completes a future before it marks the matching Work as completed.
+        """
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Register `callback` to run if `work` is still pending when an abort releases the session.
+        """Register `callback` to run if `work` is still pending when an abort completes.
 
-        If the session has already been released, the callback runs immediately.
+        If an abort has already completed, the callback runs immediately.
         """
 
 
@@ -177,7 +180,10 @@ class StreamOwner(Protocol):
 
     @property
     def is_aborting(self) -> bool:
-        """Return True during an abort, when any query to torch would block while holding the GIL."""
+        """Return True while an abort is in progress.
+
+        During an abort, any query to torch would block while holding the GIL.
+        """
 
     def problem(self) -> GroupError | None:
         """Return the error that has made the session unusable, or None if the session is healthy."""

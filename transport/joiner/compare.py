@@ -1,8 +1,9 @@
 """Check, before a download starts, that all sources offer the same content.
 
 A fetch takes its checksums from one source and drops every source whose data does not match them. That
-behavior is right for a heal. In a download, however, a user who lists the URLs of two different files by
-mistake would receive one of the files and see no error.
+behavior is right when a training replica recovers its state from its peers. In a download, however, a user
+may list the URLs of two different files by mistake. Without this check, the user would receive one of the
+files and see no error.
 """
 
 from __future__ import annotations

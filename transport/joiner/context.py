@@ -63,7 +63,10 @@ class Source:
     busy_s: float = 0.0
     resume_at: float = 0.0
     peer: Peer | None = None
-    """Set if this source is another joiner, which serves only the chunks that it has verified."""
+    """The status of the source if the source is itself still fetching the state, and otherwise None.
+
+    Such a source serves only the chunks that it has verified.
+    """
 
     def received(self, nbytes: int) -> None:
         """Record that the source has sent `nbytes` more bytes."""
@@ -119,10 +122,13 @@ class FetchContext:
         self.changed = threading.Condition()
         self.sources = [Source(address, turn) for turn, address in enumerate(dict.fromkeys(sources))]
         self.peers: list[Source] = []
-        """The other joiners that fetch the same version and serve the chunks that they already have."""
+        """The other processes that are fetching the same version.
+
+        Each of them serves the chunks that it already has.
+        """
         self.swarm: Swarm | None = None
         self.share: Publication | None = None
-        """The verified chunks that this joiner serves to the other joiners."""
+        """The verified chunks that this process serves to other processes that fetch the same version."""
         self.manifest: Manifest | None = None
         self.reference: Source | None = None
         """The source that sent the manifest."""
@@ -152,14 +158,20 @@ class FetchContext:
 
     @property
     def work(self) -> tuple[Manifest, Ledger, Destination]:
-        """Return the manifest, the ledger and the destination, which must already exist."""
+        """Return the manifest, the record of chunk progress (`Ledger`) and the destination.
+
+        All three must already exist.
+        """
         assert self.manifest is not None
         assert self.ledger is not None
         assert self.destination is not None
         return self.manifest, self.ledger, self.destination
 
     def adopt(self, version: str) -> bool:
-        """Set the version to fetch to `version` if none is set yet; return True if this call set it."""
+        """Use `version` for this fetch, unless a version has already been chosen.
+
+        Return True if this call chose the version.
+        """
         with self.changed:
             open_to_all = not self.version
             self.version = self.version or version

@@ -49,9 +49,9 @@ logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 0.1
 MIN_SHARE: Final = 2
-"""The minimum number of chunks per joiner for joiners to exchange chunks with each other.
+"""The minimum number of chunks per process at which fetching processes exchange chunks with each other.
 
-For a smaller state the exchange is not worth its overhead, so every joiner fetches from the sources only.
+For a smaller state the exchange is not worth its overhead, so every process fetches from the sources only.
 """
 
 
@@ -177,7 +177,7 @@ class Fetch:
             self._context.destination.close()
 
     def _meet_joiners(self, manifest: Manifest, destination: Destination) -> None:
-        """Set up the exchange of verified chunks with the other joiners that fetch the same version."""
+        """Set up the exchange of verified chunks with other processes that fetch the same version."""
         context, serve = self._context, self._serve
         swarm, turn = neighbours(self._joiners, self._own)
         if serve is None or manifest.num_chunks < MIN_SHARE * len(swarm) or len(swarm) == 1:
@@ -262,7 +262,10 @@ class Fetch:
             raise _no_source_left(self.version, context.sources, context.peers)
 
     def _peers_suffice(self) -> bool:
-        """Return True if other joiners can supply the remaining chunks now that every source has failed."""
+        """Return True if other fetching processes can supply the remaining chunks.
+
+        This matters when all of the original sources have failed.
+        """
         context = self._context
         if context.ledger is None or context.ledger.next_unknown(1) is not None:
             return False  # Only a source can supply the missing checksums.

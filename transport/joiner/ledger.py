@@ -49,7 +49,10 @@ class Ledger:
         """The chunks that have not arrived and that no worker is fetching."""
         self.verified: Mask = np.zeros(self.num_chunks, np.bool_)
         self.avoided: Mask = np.zeros(self.num_chunks, np.bool_)
-        """A mask of the chunks for which at least one source should be avoided after a failed attempt."""
+        """A mask of the chunks that a source has failed to deliver.
+
+        The next attempt to fetch such a chunk should use a different source.
+        """
         self._avoid = [NOBODY] * self.num_chunks
         self._expected: list[bytes | None] = [None] * self.num_chunks
         self._digests: list[bytes | None] = [None] * self.num_chunks
@@ -93,7 +96,11 @@ class Ledger:
             yield from map(int, part)
 
     def give_back(self, start: int, end: int, avoid: Iterable[str] = ()) -> None:
-        """Make the chunks of an extent that have not arrived available for fetching again."""
+        """Make the chunks in bytes `start` to `end` available for fetching again.
+
+        The range is the part of a request that has not arrived. `avoid` lists the sources that should not be
+        asked for these chunks.
+        """
         # The range is empty if all chunks have arrived.
         for number in range(-(-start // self.chunk), -(-end // self.chunk)):
             self._open(number, frozenset(avoid))

@@ -36,7 +36,7 @@ class Receiver:
     def __init__(self, context: FetchContext, source: Source) -> None:
         self.context, self.source = context, source
         self._extent: Extent | None = None
-        """The extent that is currently being received."""
+        """The range of chunks that is currently being received."""
         self._begun = 0.0
 
     def check(self) -> None:
@@ -56,9 +56,9 @@ class Receiver:
             )
 
     def _overdue(self, extent: Extent) -> bool:
-        """Return True if the extent is taking too long compared with the known rates of the sources.
+        """Return True if a range of chunks is taking too long, given the known rates of the sources.
 
-        The limit is shorter near the end of a fetch, when other workers are idle.
+        The time limit is shorter near the end of a fetch, when other workers are idle.
         """
         settings = self.context.settings
         grace_s = settings.slow_s if self.context.num_idle else settings.stall_s

@@ -109,8 +109,8 @@ class Resharding:
     def __init__(self, manifests: Sequence[Manifest], into: object, *, prefer: int) -> None:
         """Plan which tensor slices to fetch from each shard.
 
-        If several shards hold the same slice, `prefer` determines which of them is used. Each rank passes a
-        different value.
+        If several shards hold the same slice, `prefer` determines which shard supplies the slice. Each rank
+        passes a different value of `prefer`, which spreads the load over the sources.
         """
         self._manifests = manifests
         self._tables = [{entry.name: entry for entry in manifest.tensors} for manifest in manifests]

@@ -18,19 +18,25 @@ import numpy as np
 from transport.joiner.ledger import Mask
 
 MAX_SWARM: Final = 16
-"""The maximum number of joiners in one swarm; more joiners form several swarms."""
+"""The maximum number of fetching processes that exchange chunks with each other.
+
+If there are more processes, they are split into several independent sets.
+"""
 PATIENCE_S: Final = 1.0
 """The minimum number of seconds without progress before another joiner counts as stalled.
 
 If transferring four chunks takes longer than this value, that transfer time is used instead.
 """
 SLOWER: Final = 4
-"""How many times slower than the sources another joiner may send before the sources are used instead."""
+"""How many times slower than the sources another fetching process may send its chunks.
+
+If that process is even slower, the chunks are requested from the sources instead.
+"""
 
 
 @dataclass(slots=True)
 class Peer:
-    """The known status of another joiner."""
+    """The known status of another process that is fetching the same state (a joiner)."""
 
     turn: int
     have: Mask
@@ -49,9 +55,10 @@ class Peer:
 
 
 def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
-    """Return the addresses of the joiners that exchange chunks with `own`, and the index of `own`.
+    """Return the addresses of the fetching processes that exchange chunks with the process at `own`.
 
-    The returned list includes `own`. If `own` is not in `joiners`, the list contains only `own`.
+    The result is a pair: a list of addresses that includes `own`, and the index of `own` in that list. If
+    `own` is not in `joiners`, the list contains only `own`.
     """
     everyone = list(dict.fromkeys(joiners))
     if own not in everyone:
@@ -62,7 +69,10 @@ def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
 
 
 class Swarm:
-    """One joiner's view of how the chunks are divided among the joiners that fetch the same version."""
+    """The division of the chunks among the processes that fetch the same version (the joiners).
+
+    Each joiner has its own instance, which reflects what that joiner knows.
+    """
 
     def __init__(self, num_chunks: int, num_joiners: int, turn: int, started: float) -> None:
         self.num_chunks, self.num_joiners, self.turn, self.started = num_chunks, num_joiners, turn, started
@@ -93,12 +103,18 @@ class Swarm:
 
     @staticmethod
     def _slow(peer: Peer, open_chunks: Mask, chunk_s: float) -> bool:
-        """Return True if fetching the chunks that `peer` has would be much faster from the sources."""
+        """Return True if the sources would send the chunks much faster than `peer` would.
+
+        Only chunks that `peer` has and that are in `open_chunks` are considered.
+        """
         count = int((peer.have & open_chunks).sum())
         return bool(chunk_s) and count * peer.chunk_s > SLOWER * count * chunk_s + PATIENCE_S
 
     def _hopeful(self, peer: Peer, now: float, chunk_s: float) -> bool:
-        """Return True if `peer` is expected to get its assigned chunks soon enough to wait for them."""
+        """Return True if waiting for `peer` is worthwhile.
+
+        That is the case if `peer` is expected to receive its assigned chunks soon.
+        """
         patience_s = max(PATIENCE_S, 4 * chunk_s)
         got = int(peer.have.sum())
         if got == self.num_chunks:

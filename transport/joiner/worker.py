@@ -35,15 +35,15 @@ MAX_LOST: Final = 3
 The count is reset whenever the source delivers a complete chunk.
 """
 WATCH_S: Final = 0.01
-"""The base interval in seconds for asking another joiner which chunks it has.
+"""The base interval in seconds for asking another fetching process which chunks it has.
 
-The pause between two requests is this value times the number of other joiners. The polled joiner delays its
-response until it has new chunks.
+The pause between two requests is this value times the number of other fetching processes. The polled process
+delays its response until it has new chunks.
 """
 VERSION_GRACE_S: Final = 0.5
-"""How many seconds after the start of a fetch a source with the wrong version is still retried.
+"""The grace period in seconds, from the start of a fetch, for a source that has the wrong version.
 
-Such a source may be about to publish the requested version.
+During this period the source is retried, because it may be about to publish the requested version.
 """
 
 
@@ -219,7 +219,7 @@ class Worker:
             self.context.start_thread(Worker(self.context, self.source, first=False).run)
 
     def _watch(self, link: Link, peer: Peer) -> None:
-        """Poll which chunks another joiner has. A second worker downloads those chunks."""
+        """Poll which chunks another fetching process has. A second worker downloads those chunks."""
         context, source = self.context, self.source
         manifest, _, _ = context.work
         known = int(peer.have.sum()) if source.ready else -1

@@ -82,9 +82,10 @@ class Memory:
                 self._changed.notify_all()
 
     def close(self, grace_s: float, *, answers: bool = True) -> None:
-        """Refuse new readers, give the current readers `grace_s` seconds to finish, then disconnect them.
+        """Refuse new readers, and disconnect the current readers unless they finish within `grace_s`.
 
-        If `answers` is false, wait only for the reads in progress and not for whole responses.
+        One HTTP response may consist of several reads. By default, this method waits for whole responses. If
+        `answers` is false, it waits only for the reads that are in progress.
         """
         with self._changed:
             self.leaving = True

@@ -36,10 +36,10 @@ RETURN_S: Final = 1.0
 MARGIN: Final = 1 << 30
 """The number of bytes of memory that must remain free after a copy is made."""
 Sender = Callable[["Publication", str, int, int], int | None]
-"""A function that starts sending a publication over a process group.
+"""A function that starts sending a published state over a process group.
 
-Its arguments are the publication, the group's name, the receiving rank and the first tag. It returns this
-process's rank in the group, or None if it cannot send.
+The arguments are the `Publication`, the group's name, the receiving rank and the first message tag. The
+function returns this process's rank in the group, or None if the state cannot be sent.
 """
 
 
@@ -54,7 +54,7 @@ class Publication:
         self.whole = whole
         """True if this is a complete state with a manifest.
 
-        False if it holds only the chunks that this process has fetched so far and shares with other joiners.
+        False if this process is still fetching the state, and serves only the chunks that it has so far.
         """
         self.retired = False
         """True if new fetches are refused. Fetches that have already started can continue."""
@@ -79,7 +79,10 @@ class Publication:
         return bool(self._have[start // self.manifest.chunk : -(-end // self.manifest.chunk)].all())
 
     def have(self, known: int, wait_s: float) -> bytes:
-        """Wait until more than `known` chunks are available; return their bitmap, highest bit first."""
+        """Wait until more than `known` chunks are available, and return a bitmap of the available chunks.
+
+        The wait ends after `wait_s` seconds. The first chunk is the highest bit of the first byte.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self.retired or self._have.sum() > known, wait_s)
             if self.retired:
@@ -165,7 +168,10 @@ class Publication:
 
 
 class Board:
-    """The registry of this process's publications. Request handlers use it to find or wait for a version."""
+    """The registry of the state versions that this process serves.
+
+    Request handlers use the registry to find a version or to wait for one.
+    """
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -196,10 +202,10 @@ class Board:
             return find()
 
     def retire(self, *, whole: bool) -> list[Publication]:
-        """Make publications refuse new fetches, and return the affected publications.
+        """Refuse new fetches of the served states, and return the affected `Publication` objects.
 
-        Partial publications (chunks shared with other joiners) are always affected. Complete states are
-        affected only if `whole` is true.
+        States that this process has only partly fetched and is sharing with its peers are always affected.
+        Complete states are affected only if `whole` is true.
         """
         with self._changed:
             retired = [p for p in self._here if not p.retired and (whole or not p.whole)]
@@ -215,7 +221,10 @@ class Board:
         publication.visits.cut()
 
     def linger(self, publication: Publication, linger_s: float) -> None:
-        """Start a thread that removes a publication once no client fetches it, or after `linger_s`."""
+        """Start a thread that stops serving `publication` when no client is fetching it any more.
+
+        The thread waits for at most `linger_s` seconds.
+        """
 
         def remove_when_idle() -> None:
             deadline = time.monotonic() + linger_s

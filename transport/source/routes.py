@@ -66,7 +66,10 @@ class Request:
 
 @dataclass(slots=True)
 class Response:
-    """An HTTP response. If `content` is set, its bytes `start` to `end` are sent after `body`."""
+    """An HTTP response.
+
+    `body` is sent first. If `content` is set, the bytes `start` to `end` of `content` follow.
+    """
 
     status: int
     headers: dict[str, str] = field(default_factory=dict)
@@ -256,9 +259,10 @@ def _differs(publication: Publication, etag: str) -> Response:
 
 
 def _ranged(request: Request, publication: Publication, etag: str, header: bytes = b"") -> Response:
-    """Respond with `header` followed by the state's data, or with the requested byte range of the two.
+    """Respond with the bytes of `header` followed by the state's data.
 
-    Conditional request headers such as `If-Match` are handled as RFC 9110 specifies.
+    If the request names a byte range, send only that range of the concatenated bytes. Conditional request
+    headers such as `If-Match` are handled as RFC 9110 specifies.
     """
     manifest = publication.manifest
     converts = bool(header) and not is_dense(manifest)

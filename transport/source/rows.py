@@ -50,7 +50,7 @@ class Rows:
         return self.offset + self.run + sum((n - 1) * distance for n, distance in self.dims)
 
     def part(self, start: int, end: int) -> Rows:
-        """Return the rows that select only bytes `start` to `end` of this selection."""
+        """Return a copy of this `Rows` object, narrowed to bytes `start` to `end` of the selected bytes."""
         return replace(self, skip=self.skip + start, length=end - start)
 
 

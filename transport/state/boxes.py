@@ -24,7 +24,10 @@ class Box:
         return math.prod(self.shape)
 
     def within(self, outer: Box) -> tuple[slice, ...]:
-        """Return the slices that index this box in a tensor that holds only the enclosing box `outer`."""
+        """Return the index that selects this box from a local tensor.
+
+        The local tensor holds only the region `outer` of the global tensor. `outer` must enclose this box.
+        """
         return tuple(
             slice(a - b, a - b + n) for a, b, n in zip(self.offset, outer.offset, self.shape, strict=True)
         )
@@ -39,11 +42,13 @@ def intersect(a: Box, b: Box) -> Box | None:
 
 
 def cover(wanted: Box, held: Sequence[Box], prefer: int) -> list[tuple[int, Box]] | None:
-    """Work out how to assemble the `wanted` box from the `held` boxes.
+    """Work out how to assemble the tensor slice `wanted` from the tensor slices in `held`.
 
-    Return pairs of an index into `held` and the part to take from that box. If several held boxes are
-    identical, the first one at or after index `prefer` is used, so that different ranks ask different
-    sources. Return None if the held boxes leave a gap or partly overlap.
+    Return a list of pairs. Each pair has an index into `held` and the part to take from that slice. Return
+    None if the held slices leave a gap or partly overlap.
+
+    If several held slices are identical, the first one at or after index `prefer` is used. Different ranks
+    can thus ask different sources.
     """
     if not wanted.size:
         return []

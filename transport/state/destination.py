@@ -160,10 +160,10 @@ class Destination:
     def _direct(
         self, block: Block, present: list[tuple[int, torch.Tensor]]
     ) -> tuple[torch.Tensor, set[int]] | None:
-        """Find existing tensors into whose memory a block of bytes can be received directly.
+        """Find existing tensors that can receive a block of bytes directly, without a temporary buffer.
 
-        The tensors must have exactly the block's layout and cover all of it. Return their memory and their
-        indices, or None if there are no such tensors.
+        The tensors must have exactly the block's layout and must cover the whole block. Return the memory and
+        the indices of the tensors, or None if there are no such tensors.
         """
         entries = self.manifest.tensors
         if len(present) == 1:  # the common case

@@ -43,7 +43,10 @@ class Target:
     result: object = None
     """The value that appears in the received state."""
     finish: Callable[[torch.Tensor], object] = field(default=lambda tensor: tensor)
-    """A function that builds the value for the received state from newly allocated, filled memory."""
+    """A function that converts a newly allocated tensor into its value in the received state.
+
+    The function is called after the tensor has been filled with the received data.
+    """
     box: Box | None = None
     """The slice of the global tensor that `memory` holds. It is set only when resharding."""
     dist: DistSpec | None = None
@@ -65,7 +68,7 @@ def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
 
 _MISSING: Final = object()
 _DICTS: Final = {"d": 1, "od": 2, "dd": 2, "c": 1}
-"""Maps the tag of each encoded dict type to the list index at which its keys and values begin."""
+"""The position of the first key in the JSON array that encodes a dict, by the array's type tag."""
 _LISTS: Final = {"l": 1, "t": 1, "q": 2}
 
 

@@ -118,7 +118,10 @@ def num_elements_spanned(shape: Sequence[int], stride: Sequence[int]) -> int:
 
 
 def is_gapless(shape: Sequence[int], stride: Sequence[int]) -> bool:
-    """Return True if the elements of a strided tensor fill its span without gaps; they may overlap."""
+    """Return True if a strided tensor uses all memory between its first and its last element.
+
+    The elements may overlap.
+    """
     reach = 1
     for s, n in sorted((s, n) for n, s in zip(shape, stride, strict=True) if n > 1):
         if s > reach:
