@@ -82,8 +82,8 @@ class Backup:
     def __init__(self, slots: Mapping[str, Slot], *, unknown: Set[nn.Module] = frozenset()) -> None:
         """Copy the buffers in `slots`.
 
-        `unknown` lists the modules that are not known to change their buffers in every step, and that may
-        instead be initializing them once.
+        Some modules change their buffers in every step, and others initialize their buffers only once.
+        `unknown` lists the modules that could be of either kind.
         """
         self._copies = [(slot, slot.tensor.detach().clone()) for slot in slots.values()]
         self._scalars = {

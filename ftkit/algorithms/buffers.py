@@ -73,7 +73,10 @@ class _Knowledge:
     Unlike the fields above, this field may differ between replicas.
     """
     has_peer_surprise: bool = False
-    """Whether this replica healed from a peer with buffer changes that no comparison has seen yet."""
+    """Whether this replica received its state from a peer whose buffers had changed unexpectedly.
+
+    The replicas have not compared their buffers since that change.
+    """
 
 
 class Buffers:
@@ -125,9 +128,10 @@ class Buffers:
     # -- events of a step ----------------------------------------------------------------------------
 
     def before_forward(self, *, accumulates: bool) -> None:
-        """Broadcast the buffers if a broadcast is due, and back them up before a forward pass.
+        """Prepare for a forward pass: broadcast the buffers if that is due, and back the buffers up.
 
-        If this forward pass only `accumulates` gradients, no broadcast precedes the next forward pass.
+        `accumulates` means that the gradients of this pass are only accumulated, as under `no_sync()`.
+        In that case, the next forward pass needs no broadcast.
         """
         is_due, self.is_due = self.is_due, not accumulates
         self.back_up(broadcasts=is_due)
@@ -249,7 +253,10 @@ class Buffers:
         return self._has_guessed
 
     def _has_surprise(self) -> bool:
-        """Return True if a supposedly constant buffer that a forward pass may read has changed."""
+        """Return True if a buffer has changed although the replicas consider it constant.
+
+        Running statistics are ignored, because a training forward pass does not read them.
+        """
         known = self._known
         marks, is_early = known.marks or {}, known.age < FIRST_STEPS
 

@@ -76,9 +76,10 @@ class ForwardWrites:
         self._versions = versions(self._watched)
 
     def after_forward(self) -> bool:
-        """Exclude the parameters that the forward pass changed from the comparison between replicas.
+        """Find the parameters that the forward pass changed, and allow them to differ between replicas.
 
-        Returns False, and does nothing, unless `before_forward` was called in this step since the last call.
+        Each call needs its own earlier call of `before_forward` in the same step. Without one, this method
+        does nothing and returns False.
         """
         before, self._versions = self._versions, None
         if before is None or self._step != self._engine.passes.step:

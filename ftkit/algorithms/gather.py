@@ -19,9 +19,10 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, engine_of
 
 _KIND_BITS = 32
-"""The number of low bits that hold a hash of dtype and row shape in the integer that replicas exchange.
+"""The number of bits in the hash of a tensor's dtype and row shape.
 
-The higher bits hold the replica's number of rows.
+Each replica describes its tensor to the other replicas in one integer. The low bits hold this hash, and the
+higher bits hold the number of rows.
 """
 
 
@@ -115,7 +116,10 @@ def _gather_in_group(x: torch.Tensor, mesh: DeviceMesh) -> Gathered:
 
 
 def _collect(x: torch.Tensor, lengths: Sequence[int], place: int) -> tuple[torch.Tensor, int]:
-    """Return this rank's rows, padded with zeros for all other rows, and their offset."""
+    """Copy `x` into a zero tensor that has room for the rows of all ranks.
+
+    Returns that tensor and the row at which `x` starts.
+    """
     rows, start = x.new_zeros(sum(lengths), *x.shape[1:]), sum(lengths[:place])
     rows[start : start + len(x)] = x.detach()
     return rows, start

@@ -27,9 +27,10 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _is_part(parameter: torch.Tensor, grad: torch.Tensor) -> bool:
-    """Return True if a plain gradient is a view of a larger buffer, which the script may read or clip.
+    """Return True if the gradient of an unsharded parameter is a view of a larger buffer.
 
-    Gradients that FSDP2 has reduced are views too, but no other code uses their buffer.
+    The script may read or clip the gradients through that buffer. Gradients that FSDP2 has reduced are
+    views too. They do not count, because no other code uses their buffer.
     """
     return not isinstance(parameter, DTensor) and grad.untyped_storage().nbytes() > grad.nbytes
 

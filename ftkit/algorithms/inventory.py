@@ -83,7 +83,10 @@ class Inventory:
         ]
 
     def check(self, ranks: int) -> None:
-        """Raise `ConfigError` if the model cannot be averaged by replica groups with this many ranks."""
+        """Raise `ConfigError` if ftkit cannot average this model's gradients.
+
+        `ranks` is the number of ranks in this replica group.
+        """
         if not any(parameter.requires_grad for parameter in self.names):
             raise ConfigError("no parameter requires a gradient, so there is nothing to average")
         if is_compiled():

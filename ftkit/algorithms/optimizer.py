@@ -124,9 +124,15 @@ class Optimizer(torch.optim.Optimizer):
         self.committed = False
         """Whether the last `step` was committed and applied."""
         self._averaged_in = 0
-        """The last step in which this optimizer averaged gradients that no wrapped model averages."""
+        """The last step in which this optimizer averaged gradients itself.
+
+        The optimizer does that for parameters that belong to no wrapped model.
+        """
         self._averages: dict[torch.Tensor, tuple[TensorWeakRef, int]] | None = None
-        """The gradients that this optimizer averaged, with their version counters; None until then."""
+        """The gradients that this optimizer averaged, with their version counters.
+
+        The value is None until the optimizer first averages gradients.
+        """
         self._warned_of_averaging = self._warned_of_schedule = False
         self.optimizer = optimizer
         for member in members:
@@ -159,9 +165,10 @@ class Optimizer(torch.optim.Optimizer):
     state, param_groups = _inner("state"), _inner("param_groups")
 
     def _heal_nested_state(self) -> None:
-        """Add the state of optimizers nested in the wrapped optimizer to the state that a heal transfers.
+        """Register the state of nested optimizers, so that a joining or recovering replica receives it.
 
-        SAM, for example, omits the state of its base optimizer from its own state dict.
+        The wrapped optimizer may contain other optimizers and omit their state from its own state dict. SAM
+        does this with its base optimizer.
         """
         if type(self.optimizer).__name__ == "ZeroRedundancyOptimizer":
             return
@@ -200,9 +207,11 @@ class Optimizer(torch.optim.Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # torch returns nothing
         """Begin a step, reset the gradients, and return the number of committed steps.
 
-        A joining replica is healed in this call, so a `current_step()` that was read earlier may differ
-        between replicas. With several optimizers, no new step begins while another optimizer has yet to apply
-        its update for the previous step.
+        A joining replica receives its peers' state during this call. Before the call, `current_step()` may
+        therefore differ between replicas.
+
+        Several optimizers may share a step. If another optimizer has applied its update for that step and
+        this optimizer has not, the call begins no new step.
         """
         begins = not self._saves_or_loads()
         if begins and self._updates.is_incomplete:
@@ -387,9 +396,11 @@ class Optimizer(torch.optim.Optimizer):
             self._averages = {p: (TensorWeakRef(g), g._version) for p, g in grads if g is not None}
 
     def average_what_is_left(self) -> None:
-        """Average the gradients that no wrapped model averages, unless the script has averaged them.
+        """Average the gradients of the parameters that belong to no wrapped model.
 
-        An update from this replica's own gradients would make the replicas diverge.
+        Nothing is averaged if the script has already averaged these gradients. Without averaging, each
+        replica
+        would update the parameters from its own gradients, and the replicas would diverge.
         """
         manager, passes = self._manager, self._engine.passes
         left = self._unwrapped() if passes.computes else []

@@ -106,7 +106,11 @@ class Replica:
         self.sent = f"as {how} in buckets of {bucket_bytes} bytes{unused}{buffers}"
         """A description of how gradients are sent, which must be equal on all replicas."""
         self._cut: dict[tuple[bool, bool], list[Bucket]] = {}
-        """The cached bucket plans, keyed by (groups are sharded differently, last bucket has a flag)."""
+        """The cached bucket plans.
+
+        The key is a pair of booleans. The first says whether the replica groups shard the model differently.
+        The second says whether the last bucket has an extra element for a flag.
+        """
         self._checked = self._is_removed = False
         self._pass: _Pass | None = None
         self.came: int | None = None
@@ -312,7 +316,10 @@ class Replica:
         self._writes.before_forward()
 
     def _is_plain_pass_of_a_step(self) -> bool:
-        """Return True if the script itself, not autograd or a framework, calls the wrapper in a step."""
+        """Return True if the script calls the DDP wrapper directly, during a step.
+
+        Calls from within a backward pass or a `forward_pass` block do not count.
+        """
         is_redirected = self._redirected_in == self._engine.passes.step
         return (
             self._by_wrapper and self._engine.step.started and not is_redirected and backward_id() == OUTSIDE
@@ -345,10 +352,11 @@ class Replica:
             self.buffers.roll_back()
 
     def state_dict(self) -> object:
-        """Return, for a joining replica, which buffers change and which parameters may differ.
+        """Return the record of which buffers change and which parameters may differ between replicas.
 
-        This method is called before every heal. Before the first step, it also backs up the tensors that the
-        heal must not overwrite.
+        A joining replica receives this record. This method is called before every state transfer between
+        replicas. Before the first step, the method also backs up the tensors that the transfer must not
+        overwrite.
         """
         if not self._manager.current_step() and not self._initial:
             own = self._model.ignored_tensors()

@@ -64,7 +64,10 @@ def average_sparse(manager: Manager, parameters: Sequence[torch.Tensor]) -> None
 def restore_sparse(
     manager: Manager, parameters: Sequence[torch.Tensor], own: Sequence[torch.Tensor | None]
 ) -> None:
-    """Make dense averages sparse again where the replicas' `own` gradients were sparse."""
+    """Convert averaged gradients back to sparse tensors, if they were sparse before averaging.
+
+    `own` holds this replica's gradients from before averaging.
+    """
     flags = [grad is not None and grad.is_sparse for grad in own]
     counts = torch.tensor(flags, dtype=torch.int32, device=parameters[0].device)
     if not manager.allreduce(counts, average=False).wait():

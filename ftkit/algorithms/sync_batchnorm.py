@@ -26,7 +26,7 @@ class SyncBatchNorms:
         self._manager, self._engine = manager, engine_of(manager)
         self.layers: list[nn.SyncBatchNorm] = []
         self._surplus_in = 0
-        """The step in which this replica has found that it has more micro-batches than another one."""
+        """The step in which this replica noticed that it has more micro-batches than some other replica."""
 
     def install(self, module: nn.Module) -> None:
         """Replace `forward` in each SyncBatchNorm layer of `module` that uses the default process group."""
@@ -119,7 +119,11 @@ class _Forward:
 
 
 class _Summed(torch.autograd.Function):
-    """Returns a sum over ranks that was computed beforehand, and sums its gradient in the backward pass."""
+    """An autograd function for a sum over ranks.
+
+    The forward pass returns a sum that was computed beforehand. The backward pass sums the gradient over the
+    ranks.
+    """
 
     @staticmethod
     def forward(ctx: Any, own: torch.Tensor, total: torch.Tensor, add: _Add) -> torch.Tensor:

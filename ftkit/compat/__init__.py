@@ -1,6 +1,7 @@
-"""Keep names from earlier releases working. Each of them issues a `DeprecationWarning`.
+"""Keep names from earlier releases working. Using such a name issues a `DeprecationWarning`.
 
-The main code inherits from the small classes here, so this package refers to the main code only by name.
+Classes elsewhere in ftkit inherit from the small classes in this package. To avoid import cycles, this
+package refers to those other parts of ftkit only by name.
 """
 
 import warnings

@@ -24,9 +24,10 @@ class DeprecatedGroupNames:
 
     @property
     def raw(self: Any) -> dist.ProcessGroup | None:
-        """The current group as a torch process group, or None if it is aborted or not configured.
+        """The current group as a torch process group, or None if the group is aborted or not configured.
 
-        `abort` also fails operations that were started on it, but does not wait for them.
+        ftkit's `abort` also makes the operations on the returned group fail. However, `abort` does not wait
+        for those operations to end.
         """
         deprecated("ProcessGroup.raw", "call the collectives of ftkit's process group")
         if not self.configured:

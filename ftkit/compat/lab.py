@@ -1,4 +1,4 @@
-"""Provide the test tools whose arguments have changed, as the first release offered them."""
+"""Provide the first release's versions of the test tools whose arguments have since changed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ftkit.lab.faults import orders, proxy
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """A fault to inject in the next phase of that name."""
+    """An instruction for a trainer to inject a fault the next time that the trainer reaches `phase`."""
 
     number: int
     act: str
@@ -40,10 +40,10 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Orders(orders.Orders):
-    """The folder through which a test passes orders to its trainers."""
+    """The folder through which a test tells its trainers which faults to inject."""
 
     def give(self, replica: str, order: Order | orders.Order) -> None:
-        """Leave an order for a replica group, replacing one that still waits."""
+        """Tell a replica group to inject a fault. The new order replaces any pending order of that group."""
         fields = msgspec.structs.asdict(order._current() if isinstance(order, Order) else order)
         new = self._path(replica, "new")
         new.write_bytes(msgspec.json.encode(msgspec.structs.asdict(order) | fields))
@@ -65,7 +65,7 @@ class Orders(orders.Orders):
 
 
 class Proxy(proxy.Proxy):
-    """A proxy for one target, which may be given by keyword."""
+    """A proxy that forwards to a single address, which may be passed as the keyword `target`."""
 
     def __init__(self, target: str, *, seed: int = 0, host: str = "127.0.0.1") -> None:
         super().__init__(target, seed=seed, host=host)

@@ -1,4 +1,4 @@
-"""Forward the internal operations that `Manager` once exposed to its engine."""
+"""Keep the internal operations that `Manager` once exposed working, by forwarding them to the engine."""
 
 from __future__ import annotations
 
@@ -57,7 +57,10 @@ class DeprecatedManagerNames:
     train_locally = _Forward()
 
     def register_update(self, fn: Callable[[], bool | None]) -> None:
-        """Do nothing, because a replica that misses a commit now always heals instead of calling `fn`."""
+        """Do nothing; `fn` is never called.
+
+        A replica that misses a commit now always copies the state of a peer instead.
+        """
         deprecated("Manager.register_update", "remove the call; a replica that misses a commit heals")
 
     def drop_gradients(self) -> None:

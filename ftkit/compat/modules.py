@@ -1,6 +1,7 @@
-"""Import modules that have moved under the paths that they had in earlier releases.
+"""Keep the old import paths of moved modules working.
 
-An import hook stands in for one forwarding file per module. It also serves `python -m` and `pytest_plugins`.
+One import hook handles all old paths, so no module needs a forwarding file. The old paths also work with
+`python -m` and in `pytest_plugins`.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ _ADAPTED = {
 
 
 def forward(old: str, namespace: dict[str, Any]) -> None:
-    """Fill the namespace of an old module from the current one, or run the current one as a script."""
+    """Copy the names of a moved module into `namespace`, which belongs to the module's old path.
+
+    If the old path is run as a script, the moved module is run as a script instead.
+    """
     deprecated(f"the module {old}", f"use {MOVED[old]}", stacklevel=4)
     if namespace["__name__"] == "__main__":
         importlib.import_module("runpy").run_module(MOVED[old], run_name="__main__", alter_sys=True)

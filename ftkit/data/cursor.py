@@ -22,15 +22,16 @@ from ftkit.manager import Manager, engine_of
 logger = logging.getLogger(__name__)
 
 _TRIES = 3
-"""How often a replica may get a batch without training on it before the batch is skipped."""
+"""How many times in a row a replica may draw a batch and not train on it. The batch is then skipped."""
 
 _SEVERAL, _ONE = 1, 2
 """The values of `Cursor._habit`: a replica draws several batches per step, or only one."""
 
 _ANY = 2**20
-"""The initial value of `Cursor._together`, which allows any number of batches without a backward pass.
+"""The initial value of `Cursor._together`.
 
-It applies until the cursor has seen how the script trains.
+With this value, any number of batches may go without a backward pass. The value is replaced once the cursor
+has seen how the script trains.
 """
 
 _ALL_AT_ONCE = _ANY - 1
@@ -44,14 +45,20 @@ The higher bits hold the start of the range.
 
 
 class Cursor:
-    """The job's position in the stream of samples, which is equal on all replicas at the start of a step.
+    """Tracks how far the job has read through its training samples.
 
-    With a `group_world_size` above 1, the ranks of a replica group split the group's batch. `name`
-    distinguishes the streams of one job.
+    The samples of all epochs form one sequence, which is called a stream. At the start of a step, all
+    replicas are at the same position in the stream.
 
-    With `accumulate` (batches per rank) or `global_batch_size` (samples of all replicas together), one call
-    of `draw` returns the samples of a whole step. Without these options, a script that accumulates gradients
-    under `no_sync()` may call `draw` several times in a step.
+    There are two ways to accumulate gradients. With `accumulate` or `global_batch_size`, one call of `draw`
+    returns all samples of the step. Without these options, a script that uses `no_sync()` may call `draw`
+    several times in a step.
+
+    Args:
+        accumulate: the number of batches that each rank takes in a step.
+        global_batch_size: the number of samples that all replicas together take in a step.
+        group_world_size: the number of ranks that split the batch of a replica group.
+        name: distinguishes this stream from the job's other streams.
     """
 
     def __init__(
@@ -69,8 +76,9 @@ class Cursor:
     ) -> None:
         """Create the cursor.
 
-        With `gives_up`, a script that draws again before the step's commit vote is assumed to have left out
-        the previous batch, and the step is repeated.
+        `gives_up` decides what happens if the script calls `draw` again before the step's commit vote. If
+        True, the cursor assumes that the script did not train on the previous batch, and the step is
+        repeated.
         """
         counts = {"batch_size": batch_size, "accumulate": accumulate, "global_batch_size": global_batch_size}
         for what, number in counts.items():
@@ -85,9 +93,15 @@ class Cursor:
         self.place = StreamPosition()
         """The samples that the whole job has trained on in committed steps."""
         self.draws: list[Draw] = []
-        """The batches that this rank drew in the current step, or in the last step until the next draw."""
+        """The batches that this rank drew in the current step.
+
+        The list is kept after the step ends, until the next call of `draw`.
+        """
         self._handed: list[tuple[Part, int]] = []
-        """Each micro-batch given to the script, with the number of backward passes finished by that time."""
+        """The micro-batches that the script has received.
+
+        Each is paired with the number of backward passes that had finished when the script received it.
+        """
         self._num_forwards = 0
         """How many forward passes had begun when the script received the last micro-batch."""
         self.lost = False
@@ -100,23 +114,35 @@ class Cursor:
         self._group_rank = group_rank
         self._ranks = group_world_size
         self.takes = self._own = (accumulate or 1) * batch_size * group_world_size
-        """How many samples each group takes in a step: the largest number that any group asks for."""
+        """How many samples each replica group takes in a step.
+
+        If the groups ask for different numbers, all groups use the largest number.
+        """
         self._least: int | None = None
-        """The smallest non-empty batch of a rank, if groups have different numbers of ranks."""
+        """The minimum size of a rank's non-empty batch.
+
+        It is set only if the replica groups may have different numbers of ranks.
+        """
         self._name = name
         self._begun_by: tuple[str, ...] = ()
         self._voted = False
         self._after: StreamPosition | None = None
         """The position to adopt if the current step is committed; None if the step used no samples."""
         self._skipped: tuple[Span, ...] = ()
-        """The samples that this replica skips permanently; kept until a committed step has recorded them."""
+        """The samples that this replica has decided to skip permanently.
+
+        They stay here until a committed step has marked them as skipped for the whole job.
+        """
         self._skipped_by_all: tuple[Span, ...] = ()
         self._habit = 0
         """Whether this replica drew `_SEVERAL` batches or `_ONE` in its last step; 0 before any step."""
         self._accumulates = False
         """Whether all members take several batches in a step without using `no_sync()`."""
         self._together = _ANY
-        """How many batches of a step share a backward pass with a later batch instead of having their own."""
+        """How many batches in a step normally have no backward pass of their own.
+
+        The backward pass of a later batch covers those batches.
+        """
         self._num_failed = 0
         """How many batches in a row this replica has not trained on."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
@@ -259,8 +285,10 @@ class Cursor:
     def _num_together(self) -> int:
         """Return how many batches of the step were not followed by a backward pass of their own.
 
-        The result is `_ANY` if the step had no backward pass, and `_ALL_AT_ONCE` if a single backward pass
-        covered several batches that make up the whole step. Neither value depends on the number of batches.
+        Two cases have special results, which do not depend on the number of batches:
+
+        - `_ANY`: the step had no backward pass.
+        - `_ALL_AT_ONCE`: the step had several batches, and a single backward pass covered all of them.
         """
         missing, handed = len(self._without_pass()), len(self._handed)
         if 0 < missing >= handed - 1:
@@ -329,9 +357,10 @@ class Cursor:
             self._engine.passes.add_position(self._together)
 
     def _hear_drop(self) -> None:
-        """Abort the step when a script that seemed to accumulate discards its gradients.
+        """Abort the step if the script discards gradients that it appeared to be accumulating.
 
-        The peers are already voting, so they would not take part in another backward pass.
+        The other replicas are already in the commit vote, so they would not take part in another backward
+        pass.
         """
         if self._accumulates and self.draws and not self._voted:
             self.lost = True

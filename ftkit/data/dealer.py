@@ -18,7 +18,10 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
 _ENDLESS = 2**62
 _MORE = 2
-"""How many sync intervals' worth of samples a replica reserves, so that a late round does not stall it."""
+"""The number of synchronization intervals for which a replica reserves samples in advance.
+
+The reserve lets the replica keep training if a synchronization is late.
+"""
 
 
 class Dealt(NamedTuple):
@@ -26,7 +29,10 @@ class Dealt(NamedTuple):
 
     deal: Deal
     words: tuple[int, ...]
-    """The length of the stream and a hash of its definition; zeros while no member reads a stream."""
+    """Two numbers that identify the stream of samples: its encoded length and a hash of its definition.
+
+    Both numbers are zero while no replica reads a stream.
+    """
 
     @property
     def total(self) -> int | None:
@@ -40,7 +46,10 @@ class Dealt(NamedTuple):
 
 
 class Dealer:
-    """The source of one replica's samples under LocalSGD or DiLoCo, which assign samples once per round."""
+    """Supplies one replica with samples under LocalSGD or DiLoCo.
+
+    Samples are assigned to the replicas once per synchronization round.
+    """
 
     def __init__(self, replica_id: str, num_fragments: int, wait: Callable[[], None]) -> None:
         """Create the dealer. `wait` is a function that blocks until the next round has finished."""
@@ -56,15 +65,24 @@ class Dealer:
         self._share, self._ranks = 0, 1
         self.num_drawn = 0
         self.draws: list[Draw] = []
-        """The batches drawn in the current inner step, or in the last step until the next draw."""
+        """The batches that were drawn in the current inner step.
+
+        The list is kept after the step ends, until the next call of `draw`.
+        """
         self._step_is_over = False
         self._mine = StreamPosition()
-        """The samples that this replica may still draw, which are stored in the `holes` field."""
+        """The samples that this replica may still draw. Their ranges are stored in `self._mine.holes`."""
         self._num_done = 0
-        """How many drawn samples are settled: included in the global parameters, or given back."""
+        """How many of the drawn samples this replica is no longer responsible for.
+
+        Each of these samples has either contributed to the global parameters or been given back.
+        """
         self._before = 0
         self._marks = [0] * num_fragments
-        """For each fragment, how many samples had been drawn at its last committed snapshot."""
+        """For each part of the model, how many samples had been drawn at the part's last snapshot.
+
+        Only snapshots from committed synchronization rounds count.
+        """
         # The round in progress.
         self._snapshot = (0, 0)
         self._report = Report(0, 0)
@@ -98,7 +116,7 @@ class Dealer:
 
     @property
     def place(self) -> StreamPosition:
-        """The position up to which the job's samples are reflected in the global parameters."""
+        """The job's progress, counting only samples that have contributed to the global parameters."""
         return self._known.deal.trained()
 
     @property
@@ -107,10 +125,10 @@ class Dealer:
         return self._known.finished
 
     def draw(self) -> Draw | None:
-        """Take the next batch of this member's samples, or return None when the whole job has finished.
+        """Return this replica's next batch, or None when the whole job has finished.
 
-        If the member has no samples left, this waits for a round. That happens at the start, at the end, and
-        when a round is very late.
+        If the replica has no samples left, this method waits for a synchronization round to assign more.
+        Such waits occur at the start and the end of training, and when a round is very late.
         """
         wanted = self.batch_size * self._ranks
         while not (ended := self._known.deal.place.ended(self._known.total)) or not self._mine.holes:
@@ -163,9 +181,11 @@ class Dealer:
         self._step_is_over = True
 
     def mark(self, fragment: int, interval: int) -> None:
-        """Record how many samples a fragment's snapshot includes, and prepare the report for the round.
+        """Record how many samples had been drawn when the snapshot of `fragment` was taken.
 
-        A sample counts as trained only once the snapshots of all fragments include it.
+        A fragment is the part of the model that one synchronization round averages. A sample counts as
+        trained only once every fragment has a snapshot from after that sample. This method also prepares the
+        progress report that this replica sends in the round.
         """
         self._snapshot = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
@@ -174,7 +194,7 @@ class Dealer:
         self._report = Report(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
 
     def merge(self, dealt: Dealt) -> None:
-        """Adopt the assignment of the round that is being merged."""
+        """Start using the sample assignment of the round whose result is being merged into the model."""
         fragment, drawn = self._snapshot
         self._marks[fragment] = drawn
         self._num_done += self._report.done
@@ -182,7 +202,10 @@ class Dealer:
         self._take_over(dealt)
 
     def adopt(self, dealt: Dealt) -> None:
-        """Restart with this member's assigned samples, because its local progress was discarded."""
+        """Start over with the samples that `dealt` assigns to this replica.
+
+        This method is called after the replica's local training progress was discarded.
+        """
         self._marks = [self.num_drawn] * len(self._marks)
         self._num_done = self._before = self.num_drawn
         self._take_over(dealt)
@@ -199,9 +222,10 @@ class Dealer:
         return self.dealt.words[0] > 0 and not self.dealt.deal.held.get(self._replica_id)
 
     def agree(self, words: Sequence[int]) -> bool:
-        """Check that this replica reads the stream that `words` identifies, if it reads any stream.
+        """Check that this replica reads the same stream of samples as the other replicas.
 
-        Returns whether any replica reads a stream.
+        `words` identifies the stream of the job. A replica that reads no stream passes the check. Returns
+        whether any replica reads a stream.
         """
         if self._stream is not None and list(words) != self.words():
             raise JobMismatch(
@@ -222,7 +246,7 @@ class Dealer:
     # -- the state that members share --------------------------------------------------------------------
 
     def save(self) -> dict[str, object]:
-        """Return the assignment of samples to all replicas, for a checkpoint or a joining replica."""
+        """Return which samples are assigned to each replica, for a checkpoint or a joining replica."""
         deal, words = self.dealt
         place, held = msgspec.to_builtins((deal.place, deal.held))
         return {"words": list(words), **place, "held": held}

@@ -19,7 +19,10 @@ class Report(NamedTuple):
     """What a replica tells the others in a round: how many samples it has used and how many it wants."""
 
     done: int
-    """How many of the replica's assigned samples, from the first on, the global parameters now include."""
+    """How many of the replica's assigned samples have now contributed to the global parameters.
+
+    The count starts at the first assigned sample.
+    """
     wants: int
     """How many samples the member wants to hold from now on."""
     batch: int = 1
@@ -31,7 +34,10 @@ class Deal:
     """The samples that are assigned to each member, in the order in which the member draws them."""
 
     place: StreamPosition = field(default_factory=StreamPosition)
-    """The position up to which samples are assigned. Its holes are samples that were given back."""
+    """The position up to which samples have been assigned.
+
+    `place.holes` lists earlier samples that were given back and must be assigned again.
+    """
     held: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
 
     def next(self, reports: Mapping[str, Report], total: int | None) -> Deal:
@@ -60,7 +66,7 @@ class Deal:
         return Deal(place, held)
 
     def trained(self) -> StreamPosition:
-        """Return the position up to which samples are reflected in the global parameters."""
+        """Return the job's progress, counting only samples that contributed to the global parameters."""
         return self.place.without(span for spans in self.held.values() for span in spans)
 
     def finished(self, total: int | None) -> bool:

@@ -323,10 +323,13 @@ class DataLoader:
 
     @property
     def loss_scale(self) -> float:
-        """The factor for the current batch's mean loss that gives all samples of a step equal weight.
+        """The factor by which to multiply the mean loss of the current batch.
 
-        It is the batch's fraction of the samples that this replica takes in the step. With one batch per step
-        it is 1.0, except for the last batch of the data, which the ranks of a group may split unevenly.
+        The factor gives all samples of a step equal weight. It equals the size of the batch, divided by the
+        number of samples that this replica takes in the step.
+
+        With one batch per step, the factor is 1.0. The exception is the last batch of the data, which the
+        ranks of a group may split unevenly.
         """
         if self._part is not None:
             return self._part.loss_scale

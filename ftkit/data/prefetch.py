@@ -39,10 +39,11 @@ class MapDataset(Protocol):
 
 
 class WorkerInit:
-    """Make a worker exit when its trainer dies, then run the user's `worker_init_fn`.
+    """Make a worker exit when its training process dies, then run the user's `worker_init_fn`.
 
-    A forked worker inherits the trainer's sockets. If it outlived a killed trainer, even for the few seconds
-    that torch's own watchdog needs, the peers and the keeper would consider those connections alive.
+    A forked worker inherits the sockets of the training process. These sockets stay open as long as the
+    worker lives. The other replicas and the keeper process would then consider the connections of a killed
+    training process alive. torch's own watchdog is too slow to prevent that, because it needs a few seconds.
     """
 
     def __init__(self, user_init: Callable[[int], object] | None) -> None:

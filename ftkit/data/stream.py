@@ -35,12 +35,15 @@ def mixed(*numbers: int) -> int:
 
 
 def num_positions(spans: Iterable[Span]) -> int:
-    """Count the positions in some spans."""
+    """Count the positions in some half-open ranges."""
     return sum(stop - start for start, stop in spans)
 
 
 def cut_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tuple[Span, ...]:
-    """Slice the spans by two offsets as if they were one contiguous run; `last=None` means the end."""
+    """Join the ranges in `spans` into one sequence of positions, and return the slice `[first:last]`.
+
+    The result is again a tuple of ranges. `last=None` means the end of the sequence.
+    """
     found, offset = [], 0
     for start, stop in spans:
         low = max(start, start + first - offset)
@@ -52,7 +55,7 @@ def cut_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tup
 
 
 def without_spans(spans: Iterable[Span], removed: Iterable[Span]) -> tuple[Span, ...]:
-    """Return the spans without the removed positions; both arguments are sorted."""
+    """Return the ranges in `spans` without the removed positions. Both arguments must be sorted."""
     left = list(spans)
     for first, last in removed:
         left = [
@@ -65,7 +68,10 @@ def without_spans(spans: Iterable[Span], removed: Iterable[Span]) -> tuple[Span,
 
 
 def _share(spans: tuple[Span, ...], shares: int, i: int, least: int = 1) -> tuple[Span, ...]:
-    """Return share `i` of an even split of the spans; a share has at least `least` positions or none."""
+    """Split the positions in `spans` evenly into `shares` parts, and return part `i`.
+
+    Each part has at least `least` positions or is empty.
+    """
     shares = max(1, min(shares, num_positions(spans) // least))
     if i >= shares:
         return ()
@@ -88,7 +94,7 @@ class StreamPosition:
 
     position: int = 0
     holes: tuple[Span, ...] = ()
-    """Sorted, disjoint spans before `position` that have not been trained on."""
+    """The ranges of samples before `position` that have not been trained on, sorted and disjoint."""
     num_skipped: int = 0
     """How many samples before `position` will never be trained on, because the script skipped them."""
 
@@ -139,9 +145,11 @@ class StreamPosition:
 class Draw:
     """One global batch and this rank's share of it.
 
-    `size` is the number of samples in a full global batch, and `batch_size` is the number that a rank takes
-    at once. `shares` is the number of ranks that split the batch, and `share` is this rank's index among
-    them. `ranks` is how many of them belong to one replica group; it is 1 unless the group splits its batch.
+    - `size` is the number of samples in a full global batch.
+    - `batch_size` is the number of samples that a rank takes at once.
+    - `shares` is the number of ranks that split the global batch.
+    - `share` is this rank's index among those ranks.
+    - `ranks` is the number of those ranks in each replica group. It is 1 unless a group splits its batch.
     """
 
     batch: tuple[Span, ...]
@@ -155,7 +163,7 @@ class Draw:
     total: int | None = None
     """The length of the stream, or None if it is endless."""
     least: int
-    """The smallest non-empty batch of a rank; it is equal on all ranks."""
+    """The minimum size of a rank's non-empty batch. All ranks have the same value."""
 
     @classmethod
     def at(
@@ -258,7 +266,10 @@ class Part:
 
     @property
     def loss_scale(self) -> float:
-        """The factor for this part's mean loss that makes the step's loss a mean over the group's samples."""
+        """The factor by which to multiply the mean loss of this micro-batch.
+
+        With this factor, the loss of the step is the mean over all samples of the replica group.
+        """
         whole = self.draw.num_mine
         return self.draw.loss_scale * (num_positions(self.mine) / whole if whole else 1.0)
 

@@ -137,11 +137,14 @@ class DiLoCo:
         self.local_step = 0
         """The number of inner steps that this replica has taken."""
         self._sent = [0] * len(fragments)
-        """For each fragment, the value of `_done` at its last committed snapshot."""
+        """For each part of the model, the value of `_done` at the part's last committed snapshot."""
         self._taken = 0
         """The value of `_done` at the last snapshot."""
         self._merge_at = 0
-        """The inner step, counted from the last round, at which the current round's result is merged."""
+        """The inner step at which the result of the current synchronization is merged into the model.
+
+        Steps are counted from the previous synchronization.
+        """
         self._waits = False
         """Whether training blocks at `_merge_at` until the result has arrived."""
         self._syncing = 0
@@ -185,8 +188,8 @@ class DiLoCo:
     ) -> None:
         """Stop local training.
 
-        The manager remains a member of the job until it is shut down or the other replicas start their next
-        round.
+        The manager remains a member of the job for now. The membership ends when the manager is shut down, or
+        when the other replicas start their next synchronization round.
         """
         while self._hooks:
             self._hooks.pop().remove()
@@ -349,10 +352,11 @@ class DiLoCo:
         self._dealer.adopt(self.last_round.dealt)
 
     def _follow_schedule(self) -> None:
-        """Step the schedulers until they have taken one step for each inner step of the job.
+        """Advance the learning rate schedulers to the job-wide count of inner steps.
 
-        Otherwise a replica that is faster, or that keeps training while a round is retried, would reach the
-        end of its schedule early.
+        This replica's own count may be higher, because the replica is faster or kept training while a
+        synchronization was retried. With its own count, the replica would reach the end of the schedule
+        early.
         """
         place = self.last_round.inner_steps + min(self._round.since, self._interval)
         for _ in range(self._scheduled, place):

@@ -57,7 +57,10 @@ class Schedule:
 
 @dataclass(frozen=True, slots=True)
 class Fragment:
-    """The tensors that are averaged in one round. The `buffers` are averaged but not trained."""
+    """A part of the model: the tensors that are averaged together in one synchronization round.
+
+    The `buffers` are averaged but not trained.
+    """
 
     names: tuple[str, ...]
     parameters: tuple[torch.Tensor, ...]

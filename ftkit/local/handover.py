@@ -40,7 +40,7 @@ class Request(NamedTuple):
     """A request from the training thread to start a round."""
 
     snapshot: bool
-    """Whether to copy the model now. If False, the replicas first wait for each other."""
+    """Whether to copy the model's parameters now. If False, the replicas first wait for each other."""
     held: bool = False
     """Whether the training thread is blocked until the round is committed or has failed."""
     firmly: bool = False
@@ -66,13 +66,16 @@ class Handover(Generic[Place]):
         self.in_quorum = False
         """Whether the replicas are connected and up to date. If not, a quorum forms in the background."""
         self.failed = False
-        """Whether the current round has failed once, after which training no longer waits for it."""
+        """Whether an attempt at the current round has failed. Training does not wait for the retries."""
         self.received = False
         """Whether global parameters were received from peers and must be loaded into the model."""
         self.ahead = 0
-        """The largest number of inner steps since the last round on any replica, as of the quorum's start."""
+        """The largest number of inner steps that any replica had taken since the last round.
+
+        The value is determined when the quorum forms.
+        """
         self.wanted = 0
-        """The number of rounds that some replica has requested to run immediately."""
+        """How many synchronization rounds must run immediately, because a replica has requested them."""
         self.place: Place | None = None
         """The outcome of the last round or state transfer."""
         self.error: BaseException | None = None
@@ -149,7 +152,10 @@ class Handover(Generic[Place]):
         self._wake()
 
     def wait_copied(self) -> None:
-        """Wait until the snapshot is copied, or is withdrawn because a new quorum must form first."""
+        """Wait until the background thread has copied the model's parameters for this round.
+
+        The wait also ends if the copy is canceled because a new quorum must form first.
+        """
         while self.state is State.COPYING and self.error is None:
             self.wait()
 
@@ -170,7 +176,8 @@ class Handover(Generic[Place]):
     def joined(self, place: Place, *, ahead: int, wanted: int, received: bool, committed: bool) -> None:
         """Record that all replicas are in a quorum and up to date.
 
-        `committed` means that joining the quorum also committed the last round.
+        `committed` means that the last synchronization round was committed while this replica joined the
+        quorum.
         """
         self.in_quorum, self.place, self.ahead, self.wanted = True, place, ahead, wanted
         if received:  # an earlier snapshot is now obsolete
@@ -225,7 +232,10 @@ class Handover(Generic[Place]):
             self._changed.notify_all()
 
     def _propose_step(self) -> int:
-        """Return a future inner step for an event, and make training pause there until the ranks agree."""
+        """Propose a future inner step at which an event takes effect, and return that step.
+
+        If training reaches that step before the ranks have agreed on a step, training pauses.
+        """
         with self._changed:
             while True:
                 self._pause_at = at = self._made + AHEAD

@@ -93,7 +93,10 @@ class GlobalParameters:
         self._rest: list[torch.Tensor] = []
         """The tensors that are not averaged. A joining replica also receives them."""
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """Pairs of a buffer that is not averaged and its copy, which cannot change while it is being sent."""
+        """The buffers that are not averaged, each paired with a copy.
+
+        The copy is sent to other replicas, because the buffer itself could change during the transfer.
+        """
 
     def trained(self, fragment: int) -> torch.Tensor:
         """Return the global values of a fragment's parameters, without its buffers."""
@@ -213,10 +216,10 @@ class GlobalParameters:
 
     @torch.no_grad()
     def contribute(self, fragment: int, share: float) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return this replica's contribution, scaled by `share`, to be all-reduced in place.
+        """Return this replica's pseudo-gradient twice: multiplied by `share`, and unscaled.
 
-        The second tensor is the unscaled pseudo-gradient. A caller that sends less, as with quantization,
-        must overwrite it with the values that were sent.
+        The caller all-reduces the first tensor in place. The caller may send only an approximation, as with
+        quantization. The caller must then overwrite the second tensor with the values that were really sent.
         """
         size = self.values[fragment].numel()
         mean, own = self._mean[:size], self._own[:size]
@@ -262,10 +265,10 @@ class GlobalParameters:
         self._keep = 1.0
 
     def _unlearn(self, own: torch.Tensor, values: torch.Tensor, *, sent: bool) -> None:
-        """Subtract the old global parameters (`values`) from the update that this replica sent (`own`).
+        """Subtract the old global parameters from the update that this replica sent, in place.
 
-        The result is stored in `own`. Adding the new global parameters to it gives the change to apply to the
-        model.
+        `values` holds the old global parameters. `own` holds the update, and receives the result. The result
+        plus the new global parameters is the change to apply to the model.
         """
         if not sent:
             torch.neg(values, out=own)

@@ -23,10 +23,10 @@ from ftkit.runtime.peers import Peers
 logger = logging.getLogger(__name__)
 
 PARTING_S = 10.0
-"""How many seconds a leaving replica searches for peers to which it can send its last updates.
+"""How many seconds a leaving replica searches for peers that can receive its last updates.
 
-Once the replica has found peers, it waits without a time limit until all of them, and the replica itself,
-have finished the current inner step.
+The limit applies only to the search. The leaving replica and the peers that it found must then finish their
+current inner steps. That wait has no time limit.
 """
 
 Place = TypeVar("Place")
@@ -40,7 +40,10 @@ class Round(Protocol[PlaceOf]):
         """Return the number of inner steps that this replica has taken since the last round."""
 
     def place(self, version: Version) -> PlaceOf:
-        """Return the outcome of the last round or state transfer, which produced `version`."""
+        """Return the outcome of the last synchronization round or state transfer.
+
+        `version` is the resulting version of the global parameters.
+        """
 
     def asks(self) -> bool:
         """Return True if this replica needs a round immediately after joining."""
@@ -142,9 +145,9 @@ class RoundThread(Generic[Place]):
         self._healed, self._stage = True, State.RESTING
 
     def settle(self) -> bool:
-        """Apply the pending round, whose commit vote has turned out to be successful.
+        """Apply the result of an interrupted round, after learning that its commit vote succeeded.
 
-        Returns False if no round is pending.
+        Returns False if no round is waiting to be applied.
         """
         if self._stage is not State.REDUCING:
             return False

@@ -28,12 +28,18 @@ from ftkit.runtime.peers import Peers
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The outcome of the last round as the training thread sees it, equal on all ranks of a group."""
+    """The outcome of the last synchronization round, as the training thread sees it.
+
+    All ranks of a replica group have the same values.
+    """
 
     number: int
     """The number of committed rounds."""
     version: Version
-    """The version of the global parameters: the id of the quorum that committed them, and `number`."""
+    """The version of the global parameters.
+
+    The version consists of `number` and the id of the quorum that committed the parameters.
+    """
     members: tuple[str, ...]
     """The participating replicas in rank order; empty if this replica received the state from a peer."""
     inner_steps: int
@@ -48,7 +54,10 @@ class Place:
 
 
 class FragmentRound:
-    """An implementation of `ftkit.local.round_thread.Round` that averages one fragment per round."""
+    """Performs the synchronization rounds of DiLoCo. Each round averages one part of the model.
+
+    This class implements `ftkit.local.round_thread.Round`.
+    """
 
     def __init__(
         self,
