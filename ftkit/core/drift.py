@@ -36,9 +36,9 @@ def digest_of(numbers: Iterable[int]) -> int:
 def choose(held: Sequence[Held]) -> int:
     """Return the hash of the state from which all members continue.
 
-    That is the state of the majority. In a tie, it is the state of the member that has trained longest since
-    its last heal, because the member that joined or healed last is the most likely to be wrong. If that is
-    also a tie, the first member in the list wins.
+    The state that most members hold wins. In a tie, the member that has trained longest since its last heal
+    wins. The reason is that a member that joined or healed recently is more likely to be wrong. If there is
+    still a tie, the first member in the list wins.
     """
 
     def order(digest: int) -> tuple[int, int, int]:
@@ -49,7 +49,7 @@ def choose(held: Sequence[Held]) -> int:
 
 
 def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[Held]) -> Plan:
-    """Return a copy of the heal plan `made` in which members with a diverged state also heal (I10).
+    """Return a copy of the heal plan `made` that also heals the members whose state has diverged (I10).
 
     `held` contains each member's state hash, in the order of the replica ranks.
     """
@@ -66,7 +66,7 @@ def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[
 
 
 class Drift:
-    """A rank's knowledge about divergence between the members' states."""
+    """What one rank knows about differences between the members' training states."""
 
     def __init__(self, every: int) -> None:
         """Compare the members' states every `every` steps; 0 means never."""
@@ -82,10 +82,12 @@ class Drift:
     def votes(self, step: int, made: Plan, *, finite: bool = True) -> bool:
         """Return whether the commit vote of this step also compares the members' state hashes.
 
-        The answer is the same on all members. States are compared at regular intervals, and after a healed
-        member has made its first step. They are also compared when the averaged gradients are not `finite`,
-        because one member's corrupt state may be the cause, and the update would then corrupt all members
-        equally.
+        The answer is the same on all members. States are compared at regular intervals, and after the first
+        step that follows a heal.
+
+        States are also compared when `finite` is false, which means that the averaged gradients are not
+        finite. One member's corrupt state may be the cause. The update would then corrupt all members in the
+        same way.
         """
         if not self.every or made.num_replicas == 1:
             return False
@@ -115,6 +117,9 @@ class Drift:
             self._drifted_at = made.version.step
 
     def committed(self, step: int) -> None:
-        """Record that all members have committed a step, and had equal states if the vote compared them."""
+        """Record that all members have committed a step.
+
+        If the commit vote compared the members' states, the states were equal.
+        """
         if self._drifted_at is not None and step > self._drifted_at and step % self.every == 0:
             self._drifted_at = None

@@ -40,9 +40,9 @@ class Listed(msgspec.Struct, frozen=True):
 class Ready(msgspec.Struct, frozen=True, kw_only=True):
     """The event that all ranks of the replica group have connected to their keeper process.
 
-    `running` is set only when this keeper replaces a keeper that died. It holds the last quorum that was
-    offered to the ranks, even if the ranks have since left that quorum. The ranks' last message about that
-    quorum (`Entered`, `Want` or `Goodbye`) is the next event.
+    `running` is set only when this keeper replaces a keeper that died. `running` is then the last quorum that
+    was offered to the ranks, even if the ranks have since left that quorum. The next event is the ranks' last
+    message about that quorum: `Entered`, `Want` or `Goodbye`.
     """
 
     record: Record
@@ -65,10 +65,14 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     left: int = 0
     """The id of the newest quorum that the ranks were in.
 
-    The ranks refuse any quorum that was planned as the successor of that quorum or of an older one.
+    A quorum can be planned in advance as the successor of another quorum. The ranks refuse a successor whose
+    predecessor has this id or a lower id.
     """
     salvages: bool = False
-    """Whether the request is made by a background thread during a step; see `Ticket.salvages`."""
+    """Whether a background thread made this request, in order to finish the current step in a new quorum.
+
+    See `Ticket.salvages`.
+    """
     shrink_only: bool = False
     few_will_do: bool = False
     """Whether a quorum smaller than `min_replicas` is acceptable; see `Ticket.few_will_do`."""
@@ -80,17 +84,19 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     trains_since: int | None = None
     """The step since which the ranks have trained without skipping steps; see `Ticket.trains_since`."""
     offered: int | None = None
-    """The id of the newest quorum that the ranks had been offered when they sent this request, or None.
+    """The id of the last quorum that the keeper had offered to the ranks before this request, or None.
 
-    If the keeper has meanwhile offered a newer quorum, it ignores the request, because the ranks will receive
-    that offer. An offer that the ranks have discarded also counts here, and `failed` then gives the reason.
+    The keeper ignores the request if it has offered a newer quorum in the meantime, because that offer is
+    already on its way to the ranks. The id may belong to an offer that the ranks have discarded. In that
+    case, `failed` gives the reason.
     """
 
     def may_take(self, quorum: Quorum) -> bool:
-        """Return whether the ranks may enter `quorum`, which replaced the quorum that they just abandoned.
+        """Return whether the ranks may enter `quorum` instead of requesting another quorum.
 
-        Requesting yet another quorum would abort `quorum` for the members that already wait in it, and those
-        members would then request another quorum in turn.
+        `quorum` is the successor of the quorum that the ranks have just abandoned. Other members may already
+        be waiting in `quorum`. A new request would abort `quorum`, and those members would then send new
+        requests too.
         """
         return self.offered is not None and self.offered < quorum.id and self.left < quorum.after
 
@@ -144,7 +150,10 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     how: str = "left"
     version: Version = FRESH
     planned: bool = False
-    """Whether the other members switched to a quorum without this group at this group's last commit vote."""
+    """Whether the other members have switched to a quorum that does not include this group.
+
+    The switch happened at this group's last commit vote.
+    """
     finished: bool = False
     trains_since: int = 0
     """The step since which the ranks have trained without skipping steps."""
@@ -162,10 +171,10 @@ class Frozen(msgspec.Struct, frozen=True):
 
 
 class Held(msgspec.Struct, frozen=True):
-    """The result of a `Hold` request, which writes or deletes this member's keys in etcd.
+    """The confirmation that this member's keys in etcd have been written or deleted, as `Hold` requested.
 
-    If `member` is true, the member key and the quorum request `ticket` (if any) are stored under the current
-    lease. Otherwise neither key exists.
+    If `member` is true, the member key is stored under the current lease. So is the quorum request `ticket`,
+    if there is one. If `member` is false, neither key exists.
     """
 
     ticket: Ticket | None
@@ -187,9 +196,9 @@ class ProposalFailed(msgspec.Struct, frozen=True):
 class Silence(msgspec.Struct, frozen=True):
     """The event that etcd has stopped responding (`on` is true) or responds again (`on` is false).
 
-    While etcd does not respond, the cached keys may be stale, and no member is evicted (I3). Once the last
-    answered keep-alive is older than the lease's TTL, the keeper sends this event before any other. That
-    includes the case in which the keeper process itself was suspended.
+    While etcd does not respond, the cached keys may be stale, and no member is evicted (I3). etcd counts as
+    not responding when the last successful lease renewal is older than the lease's TTL. The keeper then sends
+    this event before any other event. The same rule applies if the keeper process itself was suspended.
     """
 
     on: bool
@@ -219,13 +228,17 @@ class Hold(msgspec.Struct, frozen=True):
     record: Record | None
     ticket: Ticket | None
     occasion: int = 0
-    """A counter that grows whenever the keys must be rewritten, to tell a new request from a retry."""
+    """A counter that distinguishes a new request from a retry.
+
+    The counter increases whenever the keys must be written again.
+    """
 
 
 class Depart(msgspec.Struct, frozen=True):
-    """Ask etcd to delete the member key and the ticket, and to write these values, in one transaction.
+    """A request to record this member's exit in etcd.
 
-    The keeper then revokes the lease and answers `Vanished`.
+    One transaction deletes the member key and the member's quorum request, and writes the values in this
+    object. The keeper then revokes the lease and answers `Vanished`.
     """
 
     departed: Departed
@@ -240,17 +253,23 @@ class PutAbort(msgspec.Struct, frozen=True):
 
 
 class PutQuorum(msgspec.Struct, frozen=True):
-    """Ask etcd to write the quorum to the key `epoch`, and a copy of it to the timeline.
+    """A request to write a new quorum to the etcd key `epoch`, and to the history of quorums (timeline).
 
-    The write requires that `epoch` has the mod revision `revision` (0: absent), and that none of the member
-    keys in `absent` exists. Those are the members that the quorum replaces without proof of death. If a
-    condition fails, the answer is `ProposalFailed`. The watch reports a successful write.
+    The write has these conditions. A mod revision of 0 means that the key must not exist.
 
-    If `finished_revision` is given, the key `finished` must have that mod revision (0: absent), so that the
-    proposer cannot miss the end of the job (I11). That key is then deleted, unless the quorum has
-    `finished_at`. With None, the key is neither compared nor deleted.
+    * The key `epoch` has the mod revision `revision`.
+    * No member listed in `absent` has a member key. The new quorum replaces these members although they are
+      not known to be dead.
+    * The key `finished` has the mod revision `finished_revision`, unless that field is None. This condition
+      keeps the proposer from missing the end of the job (I11).
 
-    `by_time` means that etcd has lost quorums of this job, so the id must be at least `number_by_time` (I9).
+    If a condition fails, the answer is `ProposalFailed`. The etcd watch reports a successful write.
+
+    The write also deletes the key `finished`, unless `finished_revision` is None or the quorum has
+    `finished_at`.
+
+    `by_time` means that etcd has lost quorums of this job. The quorum id must then be at least the result of
+    `number_by_time` (I9).
     """
 
     quorum: Quorum
@@ -276,10 +295,10 @@ class AckControl(msgspec.Struct, frozen=True):
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
-    """A message that tells the ranks to enter a quorum, with the addresses (`records`) of its members.
+    """A message that tells the ranks to enter a quorum. `records` holds the addresses of the members.
 
-    Ranks that are still training in another quorum switch at the first commit vote in which all members of
-    that other quorum are ready to switch. See `Quorum.after`.
+    The ranks may still be training in an older quorum. They then switch at a commit vote, as soon as all
+    members of the older quorum are ready to switch. See `Quorum.after`.
     """
 
     quorum: Quorum

@@ -35,7 +35,7 @@ class Activity(NamedTuple):
 
 
 class Verdict(Enum):
-    """A change in the state of a group."""
+    """The action to take when a replica group starts to hang, stays hung or recovers."""
 
     HANGS = "exclude the group"
     IS_BACK = "let the group join again"
@@ -46,7 +46,11 @@ class HangDetector:
     """A tracker of how long a replica group has made no progress, and whether peers are waiting for it."""
 
     def __init__(self, patience_s: float, grace_s: float) -> None:
-        """Set the idle time before a group is excluded (`patience_s`), and from then until it is killed."""
+        """Set the time limits for a group that makes no progress.
+
+        `patience_s` is the idle time after which the group is excluded from the quorum. `grace_s` is the time
+        from the exclusion until the group is killed.
+        """
         self._patience_s = patience_s
         self._grace_s = grace_s
         self.hangs = False

@@ -38,15 +38,15 @@ def plan(
     new: Collection[str] = (),
     init_sync: bool = True,
 ) -> Plan:
-    """Compute the role of `replica_id` in `quorum`.
+    """Compute the rank of `replica_id` in `quorum`, and which members send or receive the training state.
 
-    `versions` are the members' current versions, in the order of their seats. The default is the versions
-    that the quorum records. With `init_sync`, members that start together receive the initial state of the
-    first member.
+    `versions` holds the current state version of each member, in the order of `quorum.seats`. The default is
+    the versions that the quorum records. With `init_sync`, members that start together receive the initial
+    state of the first member.
 
-    `new` names the members that have not trained since they started. If such a member has the highest
-    version, it has loaded a checkpoint, which may lack parts of the live state. It therefore heals if a
-    member that has trained holds the same version.
+    `new` names the members that have not trained since they started. A new member can have the highest
+    version because it has loaded a checkpoint. A checkpoint may lack parts of the live state. The new member
+    therefore heals if the same version is available from a member that has trained.
 
     Raises:
         KeyError: `replica_id` is not a member of the quorum.

@@ -29,8 +29,9 @@ def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, fro
 def is_superseded(quorum: Quorum, newest: Quorum | None, *, goes_on: bool) -> bool:
     """Return whether the quorum `newest` has replaced `quorum`.
 
-    A successor that was planned during training replaces `quorum` only when the members switch to the
-    successor. `goes_on` says whether this member takes part in that switch.
+    `newest` may have been planned in advance, while the members kept training in `quorum`. In that case,
+    `quorum` is replaced only when the members switch to `newest`. `goes_on` says whether this member takes
+    part in that switch.
     """
     if newest is None or newest.id <= quorum.id:
         return False
@@ -60,7 +61,11 @@ def end_of(
 
 
 def is_over(seen: Seen, abort: Abort) -> bool:
-    """Return whether the members know that the aborted quorum has ended, or have already moved on."""
+    """Return whether it is no longer necessary to write `abort` to etcd.
+
+    The write is unnecessary if etcd already holds an abort for the same quorum or a later quorum. The write
+    is also unnecessary if the members have moved on to a newer quorum.
+    """
     newest, stands = seen.quorum, seen.abort
     gone_on = newest is not None and newest.id > abort.epoch and not 0 < newest.after <= abort.epoch
     return gone_on or (stands is not None and stands.epoch >= abort.epoch)
@@ -76,7 +81,7 @@ def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
 def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
     """Return whether etcd has lost the quorum `last`, and other replicas have since restarted the job.
 
-    The quorum of those replicas may have the same id as `last`.
+    The restarted job's quorum may have the same id as `last`.
     """
     newest = seen.quorum
     if last is None or newest is None or newest.id > last.id or seen.is_current(last):
@@ -87,9 +92,11 @@ def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
 def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
     """Return whether the job has finished while this group was away.
 
-    Such a group would otherwise repeat all training alone, and might overwrite the result. It may still join
-    a live member that is training or that has reached the final step. A member of the last quorum has at most
-    missed the last vote, and continues to the end of its script.
+    Without this check, a late group would repeat all training alone, and might overwrite the result.
+
+    The answer is False if the group can join a live member that is still training or has reached the final
+    step. The answer is also False if the group was in the job's last quorum. Such a group has missed at most
+    the last commit vote, and continues to the end of its script.
     """
     finished = seen.finished
     if finished is None or want.version.step > finished.version.step:
@@ -125,9 +132,9 @@ def final_step(seen: Seen, run: Run) -> int | None:
 def _may_train_on(ticket: Ticket, finished: Finished, run: Run) -> bool:
     """Return whether a member may keep training although another member has reported the end of the job.
 
-    A replica that joined in the middle of a loop may count its iterations differently from the others, so the
-    replica that has trained longer decides where the job ends. If both have trained equally long, they may
-    have different amounts of data, and the replica with more data continues.
+    Replicas can disagree about the end, because a replica that joined late may count its loop iterations
+    differently. The replica that has trained longer then decides where the job ends. Two replicas that have
+    trained equally long may still have different amounts of data. The replica with more data then continues.
     """
     step, final = ticket.version.step, finished.version.step
     if step > final:

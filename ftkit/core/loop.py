@@ -18,11 +18,14 @@ class Loop:
         self.place = 0
         """The index of the current or next step in the loop iteration. Joining replicas begin at index 0."""
         self.astray = False
-        """Whether the peers are at another step, so that nothing is committed until the next iteration."""
+        """Whether the peers are at a different optimizer step of the loop iteration than this rank.
+
+        If so, this rank commits nothing until the next iteration.
+        """
         self.is_ahead = False
         """Whether this rank must wait for another rank of its group that is still in a failed step."""
         self._has_begun = False
-        """Whether the step at `place` has begun, even if it is already lost."""
+        """Whether the step with the index `place` has begun, even if that step has already failed."""
         self.has_top = False
         """Whether the script's loop has a known first step. If not, all positions count as equal."""
 

@@ -66,9 +66,10 @@ class Member:
         self._waited_in = 0
         """The id of the newest quorum in which a rank of this group waited a long time for its peers."""
         self._yields = 0.0
-        """The time until which this member, having been suspended, must not restart the job alone; or 0.
+        """The time until which this member must not restart the job alone, or 0 if there is no such limit.
 
-        Other members may have trained on during the suspension (I9).
+        The limit applies after this member was suspended. Other members may have kept training during the
+        suspension (I9).
         """
         self._is_past = False
         """Whether other members have restarted the job, so that this member's quorums are obsolete."""
@@ -78,7 +79,7 @@ class Member:
         self._abort: Abort | None = None
         self._proposing = Proposing(replica_id, policy)
         self._over: dict[int, bool] = {}
-        """Maps the id of each recently ended quorum to whether the others continued without this member."""
+        """For each recently ended quorum, by id: whether the other members continued without this member."""
         self._failed: ev.Failed | None = None
         """The last failure of a quorum that a rank has reported."""
         self._run_of = Run()
@@ -151,10 +152,10 @@ class Member:
         return self._wake
 
     def complaint(self) -> int:
-        """Return the id of the newest quorum that shows that this group kept its peers waiting, or 0.
+        """Return the id of the newest quorum in which this group kept its peers waiting, or 0.
 
-        Such a quorum either failed after another member had waited a long time, or was formed without this
-        group.
+        Two kinds of quorum count as evidence. One is a quorum that failed after another member had waited a
+        long time. The other is a quorum that was formed without this group.
         """
         last, abort = self.last_quorum, self.seen.abort
         if last is None or (self.leaving and not self.was_asked):
@@ -207,9 +208,10 @@ class Member:
             self.ticket = msgspec.structs.replace(self.ticket, epoch=quorum.id)
 
     def _renew_ticket(self) -> None:
-        """Create a request (ticket) for a quorum with a higher id than any that this member has seen.
+        """Create this member's request (ticket) for a new quorum.
 
-        The requested id also tells the other members which ids are already taken.
+        The request asks for a quorum id above all ids that this member has seen. From the requested id, the
+        other members also learn which ids are already taken.
         """
         want = self.want or ev.Want(version=self.first_version or FRESH)
         self._heard = max(self._heard, quorum_id(self.seen), want.version.epoch)
@@ -396,7 +398,10 @@ class Member:
         self._repeat.clear("hold")
 
     def _yield(self) -> None:
-        """Give way to members that have restarted the job after etcd lost this member's quorum (I9)."""
+        """Abandon this member's quorum and state if other members have restarted the job (I9).
+
+        Such a restart can happen after etcd has lost this member's quorum.
+        """
         if 0 < self._yields < math.inf:
             self._sleep_until(self._yields)
         self._is_past = self._is_past or has_begun_anew(self.seen, self.last_quorum)
@@ -413,7 +418,10 @@ class Member:
             self._renew_ticket()
 
     def _restore_quorum(self) -> bool:
-        """Write the quorum back if etcd was wiped (I8), unless the quorum may be obsolete (I9)."""
+        """Write this member's last quorum to etcd again if etcd has lost its data (I8).
+
+        Nothing is written if that quorum may be obsolete (I9).
+        """
         last, seen = self.last_quorum, self.seen.quorum
         if last is None or self._yields or self._is_past or (seen is not None and seen.id > last.id):
             return False
@@ -455,7 +463,10 @@ class Member:
             self._out.append(ev.Suspects(quorum.id, missing))
 
     def _at_work(self) -> AtWork | None:
-        """Return the quorum in which the ranks train, once all its members are training."""
+        """Return the running quorum and the state version after its first step.
+
+        The result is None unless all members of that quorum are training.
+        """
         if self.running is None or self.first_version is None or self.running.id in self._over:
             return None
         return self.running, self.first_version
@@ -492,10 +503,11 @@ class Member:
             self._emit("waiting", ev.Waiting(reason), once=True)
 
     def _missing_abort(self) -> Abort | None:
-        """Return the abort record that must still be written to etcd for a quorum that this member left.
+        """Return the abort record that this member must still write to etcd, or None.
 
-        The result is None if there is no such record. It is also None while the cached etcd keys may be
-        stale, because members that restarted the job may have reused the quorum id (I9).
+        The record announces the end of a quorum that this member has left. The result is also None while the
+        cached etcd keys may be stale. Other members may then have restarted the job and reused the quorum id
+        (I9).
         """
         if self._abort is None or self.silent or self._is_past or is_over(self.seen, self._abort):
             return None

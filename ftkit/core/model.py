@@ -26,9 +26,10 @@ ANY_SHAPE = "[?]"
 
 
 class Version(NamedTuple):
-    """The identifier of a training state: the quorum that committed its last step, and the step count.
+    """The identifier of a training state.
 
-    Versions are compared as tuples, with the quorum id (`epoch`) first (I4).
+    A version consists of a quorum id (`epoch`) and a step count. The id belongs to the quorum that committed
+    the last step. Versions are compared as tuples, with the quorum id first (I4).
     """
 
     epoch: int
@@ -62,12 +63,15 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     reason: str = ""
     restored: bool = False
-    """Whether this quorum was restored after etcd lost its data and another quorum took its id (I8)."""
-    after: int = 0
-    """The id of the quorum that this one was planned to succeed while its members kept training, or 0.
+    """Whether this quorum was written back to etcd under a higher id (I8).
 
-    Those members switch to this quorum at one of their commit votes. The value is 0 if all members had
-    already left their previous quorum and were waiting for a new one.
+    That happens if etcd has lost its data and another quorum has since taken the original id.
+    """
+    after: int = 0
+    """The id of the preceding quorum if this quorum was planned in advance, and otherwise 0.
+
+    With a planned quorum, the members keep training in the preceding quorum, and switch at a commit vote. The
+    value is 0 if all members had already left their previous quorum and were waiting for a new one.
     """
     finished_at: int | None = None
     """The job's final step, if the job had finished before this quorum formed.
@@ -80,11 +84,14 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return max(seat.version for seat in self.seats)
 
     def seat(self, replica_id: str) -> Seat | None:
-        """Return the seat of a replica id, or None when it is not a member."""
+        """Return this quorum's entry for a replica id, or None if the replica is not a member."""
         return next((s for s in self.seats if s.replica_id == replica_id), None)
 
     def names(self, replica_id: str, incarnation: str) -> bool:
-        """Return whether the quorum includes this replica id with this incarnation (start of the replica)."""
+        """Return whether this replica is a member of the quorum.
+
+        Both the replica id and the incarnation must match. An incarnation identifies one start of a replica.
+        """
         seat = self.seat(replica_id)
         return seat is not None and seat.incarnation == incarnation
 
@@ -94,10 +101,11 @@ _TIME_ZERO = 1_735_689_600
 
 
 def number_by_time(unix_s: float) -> int:
-    """Derive a quorum id from the clock, so that it exceeds all earlier ids of the job, even unknown ones.
+    """Derive a quorum id from the clock.
 
-    A job that resumes from a checkpoint with an empty etcd would otherwise reuse ids (I9). The id counts
-    tenths of a second, and no job sustains a rate of ten new quorums per second.
+    The id is higher than all earlier ids of the job, even if those ids are unknown. A job that resumes from a
+    checkpoint with an empty etcd would otherwise reuse ids (I9). The id counts tenths of a second, and no job
+    sustains a rate of ten new quorums per second.
     """
     return int(10 * (unix_s - _TIME_ZERO))
 
@@ -149,8 +157,8 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     few_will_do: bool = False
     """Whether the member accepts a quorum with fewer than `min_replicas` members.
 
-    That is the case until the member reaches the point in its training loop at which new replicas may join.
-    Such a quorum commits no steps.
+    New replicas can join only at a certain point of the training loop. The member accepts a smaller quorum
+    until it reaches that point. The smaller quorum commits no steps.
     """
     unreached: tuple[str, ...] = ()
     """The live members whose hosts this member could not reach when the last quorum failed to connect."""
@@ -180,7 +188,10 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str = ""
     version: Version = FRESH
     earlier: str = ""
-    """An earlier start (incarnation) of the same replica that is dead but still in the current quorum."""
+    """An earlier incarnation of the same replica, which is dead but is still listed in the current quorum.
+
+    An incarnation identifies one start of a replica.
+    """
 
     def proves(self, incarnation: str) -> bool:
         """Return whether this value proves that `incarnation` has ended."""
@@ -199,11 +210,11 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     training: int = 0
     trains_since: int = 0
-    """The step since which the member that reported the end had trained without skipping steps."""
+    """The step at which the reporting member began to train without skipping steps."""
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The run that a process belongs to, according to its launcher."""
+    """The identity of the job launch (run) that a process belongs to, as given by the launcher."""
 
     id: str = ""
     """An id that is the same for all members of a run, also after a restart; empty if none is known."""
@@ -212,7 +223,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     training: int = 0
     """The zero-based index of the current training, for a script that runs several trainings in sequence.
 
-    A process with a higher index was present when the earlier trainings finished.
+    If a process is in a later training, it was present when the earlier trainings finished.
     """
 
     @property

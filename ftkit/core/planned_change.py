@@ -19,7 +19,10 @@ The delay allows for a lagging etcd watch.
 
 
 PAUSE_S = 1.0
-"""The seconds that a quorum must last before more replicas join, so that they are admitted in batches."""
+"""The minimum age of a quorum, in seconds, before more replicas may join.
+
+The pause makes replicas join in batches.
+"""
 
 
 def follow(
@@ -27,8 +30,10 @@ def follow(
 ) -> Propose | Wait:
     """Choose the members of the quorum that follows `running`.
 
-    All members of `running` had reached `version` at the time `begun`, by the caller's clock. Only one
-    planned quorum exists at a time: while it can still be entered, later requests wait for its successor.
+    All members of `running` had reached `version` at the time `begun`, by the caller's clock.
+
+    Only one planned quorum exists at a time. While the members can still enter that quorum, new requests to
+    join or leave wait for the quorum after it.
     """
     current = view.quorum
     if current is None or current.id < running.id:
@@ -63,7 +68,10 @@ def follow(
 
 
 def _still_waits(view: View, seat: Seat, now: float) -> bool:
-    """Return whether a joining replica is still there. The watch may not have delivered its key yet."""
+    """Return whether a joining replica is still waiting to enter the quorum.
+
+    A missing etcd key is tolerated for a short time, because the etcd watch may lag.
+    """
     if is_live(view, seat):
         return True
     return obituary(view, seat) is None and now < view.gone_since.get(seat.replica_id, now) + UNSEEN_S

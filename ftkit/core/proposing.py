@@ -18,7 +18,7 @@ from ftkit.core.seen import Seen
 AtWork = tuple[Quorum, Version]
 
 PROPOSE_STAGGER_S = 0.1
-"""The seconds by which each backup proposer of a quorum waits longer than the proposer before it."""
+"""The delay in seconds between one proposer's attempt to write a quorum and the next backup's attempt."""
 
 
 class Proposing:
@@ -37,8 +37,8 @@ class Proposing:
     ) -> ev.PutQuorum | Wait:
         """Return the quorum to write, or the reason to wait and the time at which to check again.
 
-        `at_work` is the quorum in which this member trains, with the version after its first step there.
-        `place` is this member's position among the proposers.
+        `at_work` is None unless this member is training. Otherwise it holds the current quorum, and the state
+        version after the first step in that quorum. `place` is this member's position among the proposers.
         """
         finished_at = None
         if at_work is None:

@@ -30,11 +30,14 @@ class View(msgspec.Struct, kw_only=True):
     quorum: Quorum | None = None
     finished: Finished | None = None
     tickets_seen: dict[str, float] = {}
-    """The time at which each valid ticket was first seen, by the caller's clock."""
+    """The time at which each valid quorum request (ticket) was first seen, by the caller's clock."""
     gone_since: dict[str, float] = {}
     """The time since which each missing member of `quorum` has been missing, by the caller's clock."""
     behind: set[str] = set()
-    """The members whose cached etcd record may be from an earlier start than the one listed in `quorum`."""
+    """The members whose cached etcd record may be outdated.
+
+    Such a record may describe an earlier start of the replica than the start that `quorum` lists.
+    """
     emptied: bool = False
     """Whether etcd has lost the newest quorum that was seen, and perhaps later quorums (I9)."""
 
@@ -48,7 +51,10 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
     after: int = 0
     """See `Quorum.after`."""
     absent: tuple[str, ...] = ()
-    """The members that are evicted after a long absence. The proposal is valid only while they are absent."""
+    """The members that the new quorum evicts because their etcd keys have been missing for a long time.
+
+    The proposal is valid only while those keys are still missing.
+    """
 
 
 class Wait(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,12 +108,15 @@ def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
 
 
 def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
-    """Apply the six rules of quorum formation to the view.
+    """Decide whether the next quorum may form, based on the cached etcd keys in `view`.
 
-    1. Candidates hold a ticket and can reach each other.
+    A candidate is a replica that has requested a new quorum. Six rules apply:
+
+    1. The candidates can reach each other.
     2. The candidates wait for the live members of the current quorum.
     3. A quorum has at least `min_replicas` members.
-    4. A quorum intersects the current quorum, unless that quorum can be replaced safely.
+    4. The new quorum shares a member with the current quorum, unless the current quorum can be replaced
+       safely.
     5. No replica joins while a member asks for `shrink_only`.
     6. The new id is higher than the id of every quorum that a candidate has been in.
     """
@@ -235,10 +244,13 @@ def _wait_to_replace(
 ) -> Wait | None:
     """Decide whether to wait before replacing quorum members that are not known to be dead (rule 4).
 
-    Such members may still be training in the current quorum (I3). They may also be the only members with the
-    newest state (I1). That is the case when other members of the quorum have been requesting a new quorum
-    since the time `begun`, but none of those has a state as new as the quorum's initial state. A joining
-    replica may have that initial state, but lacks the steps that were committed since.
+    There are two reasons to wait. First, the members to be replaced may still be training in the current
+    quorum (I3). Second, they may be the only members with the newest state (I1).
+
+    `begun` is set in the second case. It is the time since which other members of the quorum have been
+    requesting a new quorum. All of those requesting members have a state that is older than the quorum's
+    initial state. A joining replica may have the initial state, but lacks the steps that were committed
+    since.
     """
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
@@ -265,11 +277,13 @@ def _missing_since(view: View, seat: Seat, begun: float | None, now: float) -> f
 def _wait_to_lead(
     view: View, candidates: Mapping[str, Ticket], chosen: list[str], policy: Policy, now: float
 ) -> Wait | None:
-    """Delay a quorum of only recently suspended replicas, because others may have a newer state (I9).
+    """Delay a new quorum if all of its members were recently suspended (I9).
 
-    The other members may have trained on during the suspension, and may return from a checkpoint. They do not
-    return once training has finished, so a replica that missed the end continues alone to the end of its
-    script.
+    Other members may have kept training during the suspension. Those members may soon restart from a
+    checkpoint with a newer state.
+
+    There is no delay once training has finished, because the other members will not restart. A replica that
+    missed the end then continues alone to the end of its script.
     """
     until = max(view.tickets_seen.get(r, now) for r in chosen) + policy.takeover_after
     if now >= until or view.finished is not None or not all(candidates[r].stood_still for r in chosen):

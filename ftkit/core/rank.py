@@ -37,17 +37,17 @@ SERVES_AGAIN = 100
 """The number of steps for which a member refuses joining replicas after it failed to send its state."""
 
 OTHERS = 3
-"""A rank gives up after this multiple of `max_retries` consecutive failures, including those of others.
+"""The factor on `max_retries` that gives the limit for consecutive failures of any origin.
 
-For failures that the rank itself caused, the limit is `max_retries`. Failures that can be attributed to one
-particular peer do not count (I13).
+A rank gives up when it exceeds that limit. For failures that the rank itself caused, the limit is just
+`max_retries`. Failures that can be attributed to one particular peer do not count (I13).
 """
 
 FINISHED = "finished"
 """The reason to leave when the job has finished."""
 
 _NEW = -1
-"""The integer that encodes `trains_since=None` (has not trained yet) in all-reduces between ranks."""
+"""The integer that stands for `trains_since=None` in all-reduces. None means "has not trained yet"."""
 
 
 class Phase(Enum):
@@ -93,7 +93,10 @@ class Rank:
         self.trains_since: int | None = None
         """The step since which this rank has trained without skipping steps; None before its first quorum."""
         self._last_step = 0
-        """The last step that this rank reached; unlike `version`, it survives a failed update or heal."""
+        """The last step that this rank reached.
+
+        A failed update or heal invalidates `version`, but leaves this value unchanged.
+        """
         self.outlasts_writer = False
         """Whether this member has trained longer than the first member, which writes the checkpoints."""
         self.holds_result = False
@@ -122,7 +125,10 @@ class Rank:
         self.rests = False
         """Whether no step is in progress or about to start, so that losing the quorum is not a failure."""
         self.question = 0
-        """The sequence number of a collective between steps that must be retried after a peer died, or 0."""
+        """The sequence number of a collective that this rank must repeat, or 0 if there is none.
+
+        The collective ran between two steps, and failed because a peer died.
+        """
         self.all_ask = False
         """Whether all members of the last rendezvous must repeat the same collective."""
         self._serves_from = 0
@@ -132,10 +138,16 @@ class Rank:
         self.drift = Drift(digest_every)
         self._leaving_since = 0.0
         self._over: dict[int, str] = {}
-        """Why each of the newest quorums has ended. A rank may learn that before it enters the quorum."""
+        """The reason why each recent quorum has ended.
+
+        A rank may learn of a quorum's end before the rank has entered that quorum.
+        """
         self.failed = ""
         self._left = 0
-        """The id of the newest quorum that this rank was in. Successors planned up to then are refused."""
+        """The id of the newest quorum that this rank was in.
+
+        The rank refuses a planned quorum whose predecessor has this id or a lower id.
+        """
         self._void = 0
         """Offered quorums up to this id are ignored, because another rank of the group has left them."""
         self._next: Quorum | None = None
@@ -143,7 +155,10 @@ class Rank:
         self._all_leave = False
         self._own_failures = self._failures = 0
         self._failed_with: list[tuple[str, str]] = []
-        """The (replica id, incarnation) pairs of the last failed quorum, to detect membership changes."""
+        """The members of the last failed quorum, kept to detect membership changes.
+
+        Each entry holds a replica id and an incarnation, which identifies one start of the replica.
+        """
 
     # -- calls from any thread, at any time ------------------------------------------------------------
 
@@ -188,10 +203,10 @@ class Rank:
         return True
 
     def must_meet(self, following: Quorum) -> bool:
-        """Return whether a failure to connect the planned quorum `following` also ends the current quorum.
+        """Return whether the current quorum ends if the planned next quorum `following` fails to connect.
 
-        The result is false if `following` includes joining replicas, because those replicas will request a
-        quorum again.
+        The result is false if `following` includes joining replicas. Those replicas will request a quorum
+        again.
         """
         inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
         return all(seat[:2] in inside for seat in following.seats)
@@ -307,8 +322,10 @@ class Rank:
     def _is_fault_of_peer(self) -> bool:
         """Return whether this member is up to date and one particular peer caused the failure (I13).
 
-        Such a peer is slow or hangs, has died or was restarted, or could not heal. The result is false for
-        failures that repeat among the same healthy members, such as an error in the script that they all run.
+        A peer is the cause if it is slow, hangs, has died, was restarted or could not heal.
+
+        The result is false if the failure repeats among the same healthy members. An example is a bug in the
+        training script.
         """
         assert self.quorum is not None, "a quorum has failed"
         seats, newest = self.quorum.seats, self.quorum.newest()
@@ -375,17 +392,18 @@ class Rank:
     def _reach(self, step: int) -> None:
         """Record that this rank now holds the state of `step`.
 
-        If the rank was only one step behind, it missed just the commit vote, and counts as having trained
-        that step.
+        A rank that was only one step behind has missed just the commit vote. That step does not count as
+        skipped in `trains_since`.
         """
         if self.trains_since is None or step > self._last_step + 1:
             self.trains_since = step
         self._last_step = step
 
     def _compare_with_writer(self, made: Plan, writer_since: int) -> None:
-        """Decide whether this member has trained longer than the checkpoint writer.
+        """Decide whether this member has trained longer than the member that writes the checkpoints.
 
-        If so, this member must also report the end of the job, because the writer may train past the end.
+        If so, this member must also report the end of the job. The writing member joined later, and may train
+        past the end.
         """
         assert self.quorum is not None, "the rendezvous has succeeded"
         if self.quorum.seats[0].replica_id in made.healing:
@@ -481,8 +499,8 @@ class Rank:
     def rest(self) -> None:
         """Record that the members are synchronized, and now train locally (LocalSGD or DiLoCo).
 
-        A state that still has the initial version gets a new one, so that a member that has trained locally
-        is not later reinitialized from another member.
+        If the state still has the version of a newly built model, the state gets a new version. Otherwise a
+        later initial synchronization could overwrite this member's local training.
         """
         assert self.quorum is not None, "the rank has joined a quorum"
         self.rests = True
@@ -525,8 +543,8 @@ class Rank:
     def count(self, reduced: Sequence[int] | None) -> list[int]:
         """Evaluate the all-reduced commit vote, and encode the result for an all-reduce within the group.
 
-        `reduced` is None if the vote's all-reduce failed on this rank, in which case other members may still
-        have committed. Pass the element-wise maximum of the group's results to `conclude`.
+        `reduced` is None if the vote's all-reduce failed on this rank. Other members may have committed the
+        step nevertheless. Pass the element-wise maximum of the group's results to `conclude`.
         """
         assert self.quorum is not None, "there was a vote"
         if reduced is None:
@@ -539,7 +557,10 @@ class Rank:
         return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ)]
 
     def conclude(self, outcome: Sequence[int]) -> bool:
-        """End the commit vote and return whether all ranks commit; if so, the caller applies the update."""
+        """End the commit vote, and return whether all ranks commit the step.
+
+        If the result is true, the caller applies the update.
+        """
         no, newest, oldest, differ = outcome
         if no:
             self.drift.found = self.drift.found or bool(differ)

@@ -47,13 +47,13 @@ class Seen(View):
     _revisions: dict[str, int] = field(default_factory=dict)
     """The mod revision of each member key."""
     _last: dict[str, str] = field(default_factory=dict)
-    """The last known incarnation of each member that was ever seen."""
+    """The last known incarnation of each member. An incarnation identifies one start of a replica."""
     _past: set[tuple[str, str]] = field(default_factory=set)
-    """The incarnations that a later incarnation has replaced."""
+    """The earlier starts (incarnations) of replicas that have since been restarted."""
     _seats: dict[str, Seat] = field(default_factory=dict)
-    """The seats of the current quorum, by replica id."""
+    """The members' entries in the current quorum, by replica id."""
     _salvaging: set[str] = field(default_factory=set)
-    """The members whose last ticket was written to salvage a step."""
+    """The members whose last quorum request was made to finish a step after a peer had failed."""
 
     def absorb(self, event: ev.Listed | ev.Changed, now: float) -> None:
         """Update the cache from a full listing of etcd keys, or from a change to one key.
@@ -133,10 +133,11 @@ class Seen(View):
         (self.behind.add if empty and self._is_behind(name) else self.behind.discard)(name)
 
     def _is_behind(self, name: str) -> bool:
-        """Return whether a member key shows a different incarnation than the quorum, perhaps an older one.
+        """Return whether the cached key of a member may be older than the member's entry in the quorum.
 
-        The watches lag independently, so the quorum may name an incarnation whose key has not been reported
-        yet.
+        The key and the entry then refer to different starts (incarnations) of the replica. This can happen
+        because the etcd watches lag independently. The quorum may arrive before the key of a restarted
+        replica.
         """
         return (
             name in self.members
@@ -151,8 +152,8 @@ class Seen(View):
     def note_own(self, ticket: Ticket, now: float) -> None:
         """Add this member's own quorum request (ticket) to the cache before etcd has stored the request.
 
-        Otherwise, if every write of the request were lost, the only member with the newest state could
-        propose a quorum that excludes itself.
+        The writes of the request could all be lost. Without the cached request, this member could then
+        propose a quorum that excludes itself, even as the only holder of the newest state.
         """
         if self.tickets.get(ticket.replica_id) != ticket:
             self.tickets[ticket.replica_id] = ticket
@@ -171,11 +172,11 @@ class Seen(View):
         self._look_at_all(now)
 
     def seat(self, replica_id: str) -> Seat | None:
-        """Return a member's seat in the current quorum."""
+        """Return a member's entry in the current quorum."""
         return self._seats.get(replica_id)
 
     def is_current(self, quorum: Quorum) -> bool:
-        """Return whether this quorum, or a quorum with the same seats, is the current quorum."""
+        """Return whether `quorum` is the current quorum, or has the same member entries."""
         return quorum is self.quorum or (self.quorum is not None and quorum.seats == self.quorum.seats)
 
     def records(self, quorum: Quorum) -> dict[str, Record]:
@@ -186,9 +187,10 @@ class Seen(View):
         return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
 
     def earlier(self, name: str, incarnation: str) -> str:
-        """Return the older incarnation of `name` in the current quorum, if `incarnation` has replaced it.
+        """Return the previous incarnation of the replica `name`, if the current quorum still lists it.
 
-        An incarnation identifies one start of a replica. If no such replacement happened, the result is "".
+        An incarnation identifies one start of a replica. The result is "" unless the replica's etcd key shows
+        `incarnation` and the quorum lists a different incarnation.
         """
         own, seat = self.members.get(name), self._seats.get(name)
         holds = own is not None and own.incarnation == incarnation

@@ -11,7 +11,7 @@ import msgspec
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result that all voters derive from the reduced ballots."""
+    """The result of a commit vote. All members derive the same result from the all-reduced votes."""
 
     commit: bool
     next: int
@@ -25,10 +25,12 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, taken: int = 0) -> list[int]:
     """Encode one member's commit vote as integers, to be combined over all members by a MAX all-reduce.
 
-    Values are also included negated, so that the result holds both their maximum and their minimum, which
-    reveals any disagreement. `next` is the id of the quorum that this member is ready to enter, or else the
-    current quorum's id. `taken` identifies the samples of the step. `digest` is a hash of the state before
-    the step, and is given only in steps that compare states.
+    Values are also included with the opposite sign. The all-reduce thus yields both the maximum and the
+    minimum, and so reveals any disagreement.
+
+    `next` is the id of the quorum that this member is ready to enter, or else the current quorum's id.
+    `taken` identifies the samples of the step. `digest` is a hash of the state before the step, and is given
+    only in steps that compare states.
     """
     return [int(not ok), next, -next, step, -step, quorum_id, -quorum_id, digest, -digest, taken, -taken]
 

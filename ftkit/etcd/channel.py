@@ -49,10 +49,16 @@ _NONE_AT_ALL = (
     "set FTKIT_ETCD to your etcd, or let `ftkit launch` start one and print its address; "
     "with FTKIT_ALONE=1 a script runs without etcd"
 )
-"""Advice for the case that the default etcd address has never answered, so that etcd is probably not set."""
+"""The hint that is shown if the default etcd address has never answered.
+
+The user has then probably not configured an etcd address.
+"""
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "user name is empty")
-"""The errors that etcd returns when a token has expired or authentication has been enabled since."""
+"""The errors with which etcd demands a new token.
+
+Either the token has expired, or authentication was enabled after the client connected.
+"""
 
 _NO_AUTH = "none"
 """The placeholder for the token when etcd has authentication disabled."""
@@ -232,7 +238,10 @@ class Channel:
         return client, (metadata if token in ("", _NO_AUTH) else (*metadata, ("token", token)))
 
     def replace(self, client: Any) -> None:
-        """Close this client's channel if it is the current one; the next call uses the next server."""
+        """Close the channel of `client`, so that the next call uses the next server.
+
+        Do nothing if `client` has already been replaced.
+        """
         with self._lock:
             if self._client is not client:
                 return

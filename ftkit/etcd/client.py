@@ -32,7 +32,10 @@ Listing = tuple[list[KV], int]
 
 
 class Unchanged(NamedTuple):
-    """A transaction condition that the key was last written at this revision (0: that it does not exist)."""
+    """A transaction condition that the key was last written at this revision.
+
+    Revision 0 means that the key must not exist.
+    """
 
     key: str
     revision: int
@@ -47,7 +50,7 @@ class Put(NamedTuple):
 
 
 class Delete(NamedTuple):
-    """An operation that deletes a key if it exists, or with `end` all keys in `[key, end)`."""
+    """An operation that deletes a key if it exists. With `end`, it deletes all keys in `[key, end)`."""
 
     key: str
     end: str = ""
@@ -86,7 +89,10 @@ class EtcdStatus:
 
 
 def prefix_end(prefix: str) -> str:
-    """Return the first key after all those that begin with `prefix` (ASCII, not ending in DEL)."""
+    """Return the exclusive end of the range of keys that begin with `prefix`.
+
+    `prefix` must be ASCII, and must not end in the DEL character.
+    """
     return prefix[:-1] + chr(ord(prefix[-1]) + 1)
 
 

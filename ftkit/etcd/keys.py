@@ -14,7 +14,10 @@ logger = logging.getLogger(__name__)
 
 TIMELINE_KEPT = 1000
 TIMELINE_BYTES = 64 * 1024 * 1024
-"""The space for past quorums in etcd (default quota: 2 GB). Fewer quorums are kept if they are large."""
+"""The number of bytes that the history of quorums may take in etcd, whose default quota is 2 GB.
+
+Fewer quorums are kept if the quorums are large.
+"""
 _FEWEST_KEPT = 10
 
 
@@ -29,16 +32,22 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The quorum id of the last committed step. Together with `step` it is the version of the state."""
     step: int = 0
     committed: int = 0
-    """The number of steps that this incarnation has committed."""
+    """The number of steps that this replica has committed since it last started."""
     phase: str = ""
     steps_per_s: float = 0.0
     """The step rate since the previous publication."""
     compute_s: float = 0.0
-    """The mean compute time per committed step since the previous publication; `wait_s` is measured alike."""
+    """The mean compute time per committed step since the previous publication.
+
+    `wait_s` is the mean waiting time over the same steps.
+    """
     wait_s: float = 0.0
     bytes_healed: int = 0
     inner_steps: int = 0
-    """In local training, the number of steps of the script's optimizer; `step` then counts rounds."""
+    """The number of local optimizer steps with LocalSGD or DiLoCo.
+
+    With these methods, `step` counts synchronization rounds.
+    """
     inner_steps_per_s: float = 0.0
     behind: str = ""
     """The ranks of this replica group that its other ranks are waiting for."""
@@ -129,7 +138,7 @@ class JobKeys:
 
 
 def timeline_kept(quorum_bytes: int) -> int:
-    """Return how many quorums of this size the timeline keeps."""
+    """Return how many quorums of this size are kept in the job's history (timeline)."""
     return max(_FEWEST_KEPT, min(TIMELINE_KEPT, TIMELINE_BYTES // max(1, quorum_bytes)))
 
 

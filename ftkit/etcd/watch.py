@@ -26,7 +26,10 @@ logger = logging.getLogger(__name__)
 
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 2.0
 _SHORT_LIFE_S = 0.5
-"""The retry delay grows when a stream fails within this many seconds without delivering an event."""
+"""The seconds within which a failure of a new gRPC watch stream increases the retry delay.
+
+The delay does not increase if the stream has delivered an event.
+"""
 
 
 class WatchEvent(NamedTuple):
@@ -193,9 +196,10 @@ class Watch:
         self._tell(self._on_listing, kvs)
 
     def _is_known(self, *, now: bool) -> bool:
-        """Return whether etcd has the same number of keys and the same last change as this watch.
+        """Return whether etcd's data agrees with the keys that this watch has cached.
 
-        The comparison uses etcd's current data if `now` is set, and otherwise the last revision seen.
+        The check compares the number of keys and the most recent change. With `now`, it reads etcd's current
+        data. Otherwise it reads the data at the last revision that the watch has seen.
         """
         newest, count, revision = self.etcd.last_change(self.start, self.end, 0 if now else self.revision)
         self._answered()

@@ -121,11 +121,12 @@ def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | N
 class Admission:
     """The procedure that admits one replica group to its job.
 
-    `takeover` is the group's incarnation if the group is already a member and only its keeper is new.
+    `takeover` is set if the group is already a member and only its keeper process is new. The value is the
+    group's incarnation, which identifies one start of the group.
 
-    A script may run several trainings in sequence, and `training` is the index of the current one. The group
-    waits for members that are still in an earlier training. None means that the script cannot skip a
-    training, so the group trains with whichever members are present.
+    A script may run several trainings in sequence. `training` is the index of the current training. The group
+    waits for members that are still in an earlier training. If the script cannot skip a training, `training`
+    is None. The group then trains with whichever members are present.
     """
 
     def __init__(

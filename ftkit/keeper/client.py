@@ -42,7 +42,10 @@ _POLL_S = 0.5
 _RETRY_S = 0.05
 _MOST_STARTS = 5
 _STARTS_WITHIN_S = 60.0
-"""The window in seconds in which at most `_MOST_STARTS` keepers are started before the client gives up."""
+"""The time window in seconds for the limit on keeper restarts.
+
+The client gives up if it would need more than `_MOST_STARTS` starts within this window.
+"""
 
 _FROM_KEEPER: msgspec.json.Decoder[msg.ToRank] = msgspec.json.Decoder(msg.ToRank)
 

@@ -31,10 +31,10 @@ News = ev.Event | ev.Waiting | Admitted | ConfigSeen | Exception
 
 
 def take_together(news: deque[News]) -> list[News]:
-    """Pop the next item. If it is an etcd change, also pop the changes that directly follow it.
+    """Pop the next item. If the item is an etcd change, also pop the changes that directly follow it.
 
-    The core processes the batch in one call. Otherwise it could not keep up in a job with thousands of
-    members.
+    The state machine processes the whole batch in one call. Without batching, the state machine could not
+    keep up in a job with thousands of members.
     """
     taken = [news.popleft()] if news else []
     while taken and isinstance(taken[0], ev.Changed) and news and isinstance(news[0], ev.Changed):

@@ -225,10 +225,12 @@ class EtcdWriter:
         return True
 
     def _wait_for_name(self, holder: KV) -> None:
-        """Wait until another incarnation's member key expires, as after a reboot of its machine.
+        """Wait until the member key of an earlier process with the same replica id expires.
+
+        Such a key is left behind, for example, when a machine reboots.
 
         Raises:
-            NameInUse: the other incarnation is alive, because its lease is being renewed.
+            NameInUse: the other process is alive, because its lease is being renewed.
         """
         record = decode("members", holder.key, holder.value) or Record(replica_id="", incarnation="")
         name, who = self._replica_id, f"{record.host or 'an unknown host'}, pid {record.pid}"
@@ -262,7 +264,11 @@ class EtcdWriter:
     # -- the end -----------------------------------------------------------------------------------
 
     def _depart(self, effect: ev.Depart) -> bool:
-        """Delete this member's keys and record its exit and its quorum's abort, in one etcd transaction."""
+        """Record this member's exit in etcd.
+
+        One transaction deletes the member's keys, writes the exit record, and marks the member's quorum as
+        aborted.
+        """
         try:
             self._proof_lease = self._proof_lease or self._etcd.grant(PROOF_TTL_S)
             if not self._prove(effect):

@@ -35,11 +35,14 @@ class JobSize:
         """The lease with which the key was written, or is being written."""
 
     def agree(self, own: int, answer: Callable[[int], None]) -> None:
-        """Call `answer` with the job's size, which is `own` if no other live group has stored a size."""
+        """Call `answer` with the job's planned number of replicas.
+
+        That number is `own` if no other live group has stored a number.
+        """
         threading.Thread(target=lambda: answer(self._store(own)), name="keeper size", daemon=True).start()
 
     def keep(self, size: int) -> None:
-        """Store a size that was agreed through an earlier keeper of this group."""
+        """Remember the replica count that a previous keeper process of this group agreed on."""
         self._agreed = self._agreed or size
 
     def refresh(self) -> None:

@@ -89,7 +89,10 @@ class Keeper:
         self._stall = StallClock(settings.timeout)
         self._hangs = HangMonitor(settings)
         self._speaks = False
-        """Whether this member is first in its quorum, and so publishes metrics right after the first step."""
+        """Whether this member is the first member of its quorum.
+
+        The first member publishes its metrics right after the first step.
+        """
         self._progress: ProgressReader | None = None
         self._progress_file = request.progress_file
         try:

@@ -32,7 +32,10 @@ CHECK_S = 0.1
 _PRINT_S = 0.3
 """The seconds that hung ranks get to print their stacks before they are killed."""
 _MOST_S = 0.3
-"""The most seconds that one interval between checks counts for, in case the keeper itself was suspended."""
+"""The upper limit in seconds on the time that is counted between two checks.
+
+A longer gap may mean that the keeper itself was suspended.
+"""
 
 
 @dataclasses.dataclass
@@ -56,8 +59,10 @@ class LivenessMonitor:
     """A monitor for the processes registered with `add`. All callbacks run on the event loop's thread.
 
     `on_end` receives a rank whose process has exited or hangs, with a description. `on_stop` receives a rank
-    whose process has been suspended for `freeze_grace` seconds or has resumed. `read` returns a rank's
-    recorded progress and `mutex` returns the mutex that it holds. Both return None if that is unavailable.
+    whose process has been suspended for `freeze_grace` seconds or has resumed.
+
+    `read` returns a rank's recorded progress. `mutex` returns the mutex that a rank holds while it is alive.
+    Each of these two functions returns None if its result is unavailable.
     """
 
     def __init__(

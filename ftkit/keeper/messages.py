@@ -66,7 +66,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     """A digest of this rank's sharding layout, or "" if all groups must shard the model identically."""
     user_data: dict[str, str] = {}
     trains_locally: bool = False
-    """Whether the manager's steps are rounds of local training."""
+    """Whether the group uses LocalSGD or DiLoCo, so that each manager step is a synchronization round."""
     running: Quorum | None = None
     """The last quorum that the previous keeper offered to the rank."""
     run: Run = Run()
@@ -77,10 +77,11 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
 
 class Size(msgspec.Struct, frozen=True, tag="size"):
-    """A message with the planned replica count. A rank sends its own, and the keeper returns the job's.
+    """A message with the planned number of replicas.
 
-    The rank uses a separate connection for this exchange, because it may need the count before it is ready to
-    send `Hello`.
+    A rank sends the number that it was configured with. The keeper answers with the number that the job has
+    agreed on. This exchange uses a separate connection, because the rank may need the number before the rank
+    can send `Hello`.
     """
 
     replicas: int

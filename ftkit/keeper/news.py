@@ -41,7 +41,7 @@ class Trains(msgspec.Struct, frozen=True, tag="trains"):
     group: str
     step: int
     unit: str = "step"
-    """The word that is shown for a step. It is `round` in local training."""
+    """The word that is shown for a step. With LocalSGD or DiLoCo, the word is `round`."""
 
 
 class Ends(msgspec.Struct, frozen=True, tag="ends"):

@@ -92,7 +92,10 @@ class ReplicaGroup:
         return [*urgent, *(event for event in self._merged if event not in before)]
 
     def _merged_entered(self) -> ev.Entered | None:
-        """Return the quorum that all ranks are in, with a version once all of them have committed a step."""
+        """Return the quorum that all ranks are in.
+
+        The result includes a state version once all ranks have committed a step.
+        """
         said = list(self._entered.values())
         if len(said) < self.size or len({e.quorum_id for e in said}) > 1:
             return None

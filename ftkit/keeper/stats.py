@@ -75,7 +75,7 @@ def _place(progress: RankProgress) -> tuple[int, bool]:
 
 
 class StallClock:
-    """The time since a group last committed a step, or made an inner step of local training."""
+    """The time since a group last committed a step, or made a local optimizer step in LocalSGD or DiLoCo."""
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
@@ -100,10 +100,11 @@ class StatsSchedule:
         self._news: object = None
 
     def due(self, progress: RankProgress, news: object, now: float) -> tuple[RankProgress, float] | None:
-        """Return rank 0's previous reading and its age in seconds if a publication is due, otherwise None.
+        """Return None unless it is time to publish the metrics.
 
-        A publication is due immediately if `news` has changed, or if the rank has healed or committed its
-        first step.
+        Otherwise return rank 0's progress at the previous publication, and the seconds since that
+        publication. The metrics are due immediately if `news` has changed, if the rank has healed, or if the
+        rank has committed its first step.
         """
         news = (news, progress.bytes_healed, progress.committed > 0)
         if news != self._news:
