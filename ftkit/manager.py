@@ -82,7 +82,10 @@ class Manager(DeprecatedManagerNames):
         handle_sigterm: bool = True,
         **settings: Unpack[SettingArguments],
     ) -> None:
-        """Check the settings and start the keeper; the job is joined at the first step."""
+        """Check the settings and start the keeper (the sidecar process that talks to etcd).
+
+        The manager joins the job later, at the first step.
+        """
         install_exit_code()
         least = min_replicas if min_replicas is not None else min_replica_size
         chosen = transport if isinstance(transport, str) else None
@@ -226,11 +229,13 @@ class Manager(DeprecatedManagerNames):
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.
 
-        `ftkit status` shows the name of the section. If `timeout` is given, it replaces the usual limits of
-        hang detection: the replica is killed after that many seconds without progress, and not before.
-        Without `timeout`, the replica counts as hung only if peers are waiting for it and ten times the
-        manager's `timeout` has passed. Sections may be nested, and an inner section without `timeout` keeps
-        the outer limit.
+        `ftkit status` shows the name of the section.
+
+        The argument `timeout` replaces the usual limits of hang detection. The replica is killed after that
+        many seconds without progress, and not before. Without the argument, the limit is ten times the
+        manager's `timeout` setting. That default limit applies only if peers are waiting for this replica.
+
+        Sections may be nested. An inner section without `timeout` keeps the outer limit.
 
         Raises:
             ConfigError: the name is empty, or `timeout` is not a positive number.
@@ -240,7 +245,10 @@ class Manager(DeprecatedManagerNames):
     # -- queries -----------------------------------------------------------------------------------
 
     def current_step(self) -> int:
-        """Return the number of committed steps, or of merged rounds with LocalSGD or DiLoCo."""
+        """Return the number of committed steps.
+
+        With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
+        """
         return self._engine.current_step()
 
     def batches_committed(self) -> int:
@@ -259,7 +267,10 @@ class Manager(DeprecatedManagerNames):
 
     @property
     def version(self) -> Version:
-        """The version of this replica's state: the id of the quorum that last committed, and the step."""
+        """The version of this replica's state.
+
+        A version consists of the step number and the id of the quorum that committed the last step.
+        """
         return self._engine.step.rank.version
 
     def members(self) -> tuple[str, ...]:
@@ -402,14 +413,18 @@ class Manager(DeprecatedManagerNames):
         self._engine.before_votes.add(fn)
 
     def on_heal(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` after this replica has received its peers' state, before the next step.
+        """Call `fn()` or `fn(step)` after this replica has received its peers' state.
 
-        This includes the start of a job, when all other replicas receive the state of the first member.
+        The call happens before the next step. It also happens at the start of a job, when the first replica
+        sends its state to all other replicas.
         """
         self._engine.heals.add(fn)
 
     def on_event(self, fn: Callable[[TimelineEvent], None]) -> None:
-        """Call `fn` with each timeline event, such as a new quorum, an abort, a heal or a first commit."""
+        """Call `fn` with each `TimelineEvent`.
+
+        Examples of events are a new quorum, an abort, a state transfer, and the first commit in a quorum.
+        """
         self._engine.timeline.subscribers.append(fn)
 
     # -- shutdown ----------------------------------------------------------------------------------
@@ -424,14 +439,21 @@ class Manager(DeprecatedManagerNames):
         self._engine.shutdown()
 
     def __enter__(self) -> Manager:
-        """Enter the context; its body is skipped if the peers are already in a later training run."""
+        """Enter the context.
+
+        A script may train several times, with one `with` block each time. If the peers have already moved on
+        to a later block, the body of this block is skipped.
+        """
         self._engine.bootstrap.may_be_left_out = True
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        """Shut down, and continue with the script if the peers are already in a later training run.
+        """Shut down the manager.
+
+        If the peers have already moved on to a later training run, suppress the resulting exception. The
+        script then continues after the `with` block.
 
         Raises:
             GroupOver: the script failed because another rank of this group has exited.

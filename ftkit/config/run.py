@@ -21,9 +21,9 @@ def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
 
     The first available source is used: `run_id`, then `ftkit launch`, then Slurm, then torchrun.
 
-    Several `ftkit launch` commands on different hosts may share one run, so `ftkit launch` provides its start
-    time instead of a run name. If the job finished after that start time, the process belongs to the finished
-    run.
+    `ftkit launch` provides its start time instead of a run name, because several `ftkit launch` commands on
+    different hosts may share one run. The start time is compared with the time at which the job last
+    finished. If the command started earlier, the process belongs to that finished run.
     """
     if run_id:
         return Run(id=run_id)

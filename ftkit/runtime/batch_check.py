@@ -19,7 +19,10 @@ from torch.utils.hooks import RemovableHandle
 logger = logging.getLogger(__name__)
 
 SLOTS = 8
-"""How many hashes a vote carries. In a larger quorum, several replicas share a slot."""
+"""How many batch hashes are sent with a commit vote.
+
+If there are more replicas than that, several replicas share one slot of the list.
+"""
 
 _STEPS = 4
 """How many steps of each quorum are checked."""
@@ -90,7 +93,10 @@ class BatchCheck:
                 self._hash = zlib.crc32(_bytes_of(tensor), self._hash) or 1
 
     def ballot(self, place: int) -> list[int]:
-        """Return the hash slots to send with the commit vote; `place` is this replica's rank."""
+        """Return a list of `SLOTS` integers to send with the commit vote.
+
+        One item is this replica's batch hash, and the others are 0. `place` is this replica's rank.
+        """
         slots = [0] * SLOTS
         slots[place % SLOTS] = self._hash
         return slots
@@ -143,7 +149,10 @@ class _Evidence:
 
 
 class _Hook:
-    """A forward pre-hook that reports training inputs; in a copy of the module it does nothing."""
+    """A forward pre-hook that reports training inputs.
+
+    If the module is copied, the hook of the copy does nothing.
+    """
 
     def __init__(self, report: Callable[[object], None]) -> None:
         self._report = report

@@ -1,6 +1,8 @@
-"""Connect a rank to the job: to its store, its transport, its keeper and the other ranks of its group.
+"""Set up a rank and connect it to the job.
 
-This module's work is done when the group is a member of the job.
+The rank needs a rendezvous store, a transport for its state, and the keeper (the sidecar process that talks
+to etcd). The rank also connects to the other ranks of its replica group. This module's work is done when the
+group is a member of the job.
 """
 
 from __future__ import annotations
@@ -77,7 +79,10 @@ class Bootstrap:
         self._joined = False
 
     def start(self) -> None:
-        """Start the keeper on group rank 0, and locate it on the other ranks. `join` joins the job later."""
+        """Start the keeper process on group rank 0. On the other ranks, look up the keeper's address.
+
+        This method does not join the job; `join` does.
+        """
         settings = self._settings
         if settings.group_rank == 0:
             self.store = RendezvousStore(settings.bind, settings.advertise)

@@ -1,11 +1,13 @@
 """Start the collectives of one step in order, finish them together, and restart them after a peer dies.
 
-The averages of a backward pass are released only when all of its buckets have been reduced. Until then this
-replica's own gradients still exist, so the survivors of a death can salvage the step: they restore their own
-gradients and reduce them again. This module knows nothing about quorums or votes.
+The script receives the averaged gradients of a backward pass only after all buckets have been reduced. Until
+then, each replica still has its own gradients. If a peer dies in that time, the survivors copy their own
+gradients back into the buckets and redo the all-reduce. This is called salvaging the step. This module knows
+nothing about quorums or votes.
 
-On a GPU, the CPU waits for the device only at the end of a backward pass. The result of any other reduction
-is released in stream order, and the step ends once that reduction has succeeded.
+On a GPU, the CPU waits for the device only at the end of a backward pass. Reductions other than gradient
+buckets do not block the CPU: the CUDA stream orders the use of their results. The step ends only after these
+reductions have succeeded.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ _BROKEN_OFF = "an exception interrupted a backward pass of this replica after it
 
 @dataclass(eq=False, slots=True)
 class Collective:
-    """One reduction. `wait` and the future do not raise if it fails; the vote rejects the step instead."""
+    """One all-reduce.
+
+    If the all-reduce fails, neither `wait` nor the future raises. The commit vote rejects the step instead.
+    """
 
     owner: Collectives
     tensor: torch.Tensor
@@ -59,7 +64,7 @@ class Collective:
     restore: Callable[[], None] | None = None
     """Copies this replica's own gradients back into the tensor, so that they can be reduced again."""
     held: bool = False
-    """Whether the result is released only together with the rest of the backward pass."""
+    """Whether this is a gradient bucket, whose result is withheld until all buckets are reduced."""
     last: bool = False
     """Whether this is the last bucket of its backward pass."""
     divided_by: int = 1
@@ -67,7 +72,7 @@ class Collective:
     codec: Codec | None = None
     """The quantization with which the tensor is sent, if any."""
     sent: torch.Tensor | None = None
-    """Receives the values that this member has actually sent after quantization."""
+    """An output tensor for the values that this replica has sent, including the quantization error."""
     parts: Sequence[Part] = ()
     """See `Connections.reduce`."""
     started: bool = False
@@ -78,9 +83,16 @@ class Collective:
     handed_out: bool = False
     """Whether the result, or the failure, has been released to the caller."""
     _future: Future[torch.Tensor] | None = None
-    """Created on demand. For a device tensor it is created at once, because it also orders streams."""
+    """The future of the result, which is created on demand for a CPU tensor.
+
+    For a device tensor, the future is created immediately, because it also synchronizes the CUDA streams.
+    """
     _given: torch.Tensor = field(init=False)
-    """The caller's tensor; `tensor` is a real view of it, or a copy if it cannot be reduced in place."""
+    """The tensor that the caller passed.
+
+    The field `tensor` is a real-valued view of the caller's tensor. If an in-place reduction is impossible,
+    `tensor` is a copy.
+    """
     _is_copy: bool = False
 
     def __post_init__(self) -> None:
@@ -121,7 +133,7 @@ class Collective:
             return self._future
 
     def hand_out(self) -> None:
-        """Release the result to its waiters, once. The caller holds the owner's lock."""
+        """Release the result to the waiting threads, once. The caller must hold `owner.lock`."""
         if not self.handed_out:
             self.handed_out = True
             if self._is_copy and self.done:
@@ -137,10 +149,13 @@ class Collectives:
     def __init__(
         self, launch: Launch, on_error: Callable[[Exception], None], gate: Gate = lambda current: True
     ) -> None:
-        """Create the queue; `on_error` is called with the first failure, on the thread that saw it.
+        """Create the queue.
 
-        `gate` must return True before the averages of a backward pass are released. Its argument tells
-        whether they are still current. If it returns False, `resume` or `fail` is called next.
+        `on_error` is called with the first failure, on the thread that saw the failure.
+
+        `gate` is a callback that decides whether the script may receive the averaged gradients of a backward
+        pass. `gate` receives a function that returns whether these averages are still valid. If `gate`
+        returns False, a call of `resume` or `fail` follows.
         """
         self._launch = launch
         self._on_error = on_error
@@ -159,7 +174,10 @@ class Collectives:
         self.moved_at = time.monotonic()
         """When a reduction was last started or finished (monotonic clock)."""
         self.finite = True
-        """Whether the sampled averages of this step and their squares are finite; equal on all members."""
+        """Whether a sample of this step's averaged gradients is finite, even when squared.
+
+        The value is the same on all replicas.
+        """
         self.failed = False
         self.paused = False
         """Whether new all-reduces are only queued, until it is known if the step survives a failure."""
@@ -250,8 +268,8 @@ class Collectives:
     def break_off(self) -> None:
         """Fail the step, because a backward pass has sent some buckets and will not send the rest.
 
-        The peers are waiting for the rest, so all members repeat the step. The salvager must not restart the
-        buckets that were sent.
+        The peers are waiting for the missing buckets, so all replicas repeat the step. The all-reduces of the
+        buckets that were sent must not be restarted.
         """
         with self.lock:
             if self.failed or self._broken_off:
@@ -294,7 +312,10 @@ class Collectives:
     # -- membership changes --------------------------------------------------------------------------
 
     def pause(self) -> None:
-        """Start no more reductions until `resume` or `fail`; those in flight have failed or soon will."""
+        """Start no more reductions until `resume` or `fail` is called.
+
+        The reductions that are already running have failed, or will fail soon.
+        """
         with self.lock:
             if not self.failed:
                 self.paused = True
@@ -340,7 +361,10 @@ class Collectives:
     # -- the watchdog --------------------------------------------------------------------------------
 
     def num_pending(self) -> int:
-        """Count the reductions that wait for peers. This takes no lock, which a hung thread might hold."""
+        """Count the reductions that wait for peers.
+
+        This method does not take the lock, because a hung thread might hold the lock.
+        """
         calls = [c for c in tuple(self._calls) if c.started and not c.done]
         works = [c.work for c in calls if c.work is not None] + list(self._unproven)
         return sum(not work.is_completed() for work in works)
@@ -383,7 +407,7 @@ class Collectives:
 
 
 def _is_ordered(call: Collective) -> bool:
-    """Return True if the result is released in stream order, without blocking the CPU."""
+    """Return True if the CUDA stream waits for the result, so that the CPU does not have to block."""
     return not call.held and call.work is not None and in_stream_order(call.work)
 
 
@@ -395,7 +419,7 @@ def _is_finite(flat: torch.Tensor) -> bool:
 
 
 def _wait(work: Work, others: list[Work]) -> None:
-    """Wait for a collective, and raise its error or that of any of the `others`.
+    """Wait for the collective `work`. Raise an error if `work` or any of the `others` fails.
 
     When a peer dies, the backend may fail one collective of a group and leave another one hanging.
     """

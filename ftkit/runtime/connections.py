@@ -1,8 +1,10 @@
 """The connections between the members of a quorum: a vote channel and a process group for gradients.
 
-Both are created together, aborted together, and last as long as the quorum. The rendezvous for the next
-quorum can run while the current quorum is still training. Only the channel between the ranks of one replica
-group outlives a quorum, because those ranks change phase together whatever happens to the quorum.
+The two connections are created together, are aborted together, and last as long as the quorum. The rendezvous
+for the next quorum can run while the current quorum is still training.
+
+A third channel connects the ranks within one replica group. Only this channel outlives a quorum. The ranks
+need it to act together, whatever happens to the quorum.
 """
 
 from __future__ import annotations
@@ -89,7 +91,11 @@ class Connections:
         return words if self.group_votes is None else self.group_votes.highest(words, timeout_s=timeout_s)
 
     def total_in_group(self, values: list[float]) -> list[float]:
-        """Return the elementwise sum over this group's ranks, unless the values already include all ranks."""
+        """Return the elementwise sum of `values` over this replica group's ranks.
+
+        If the groups use different sharding layouts, return `values` unchanged. The values then already
+        include all ranks.
+        """
         if self.group_votes is None or self.shares is not None:
             return values
         return self.group_votes.totals(values)
@@ -132,7 +138,11 @@ class Connections:
         self._check()
 
     def _place(self, quorum: Quorum, records: Mapping[str, Record]) -> tuple[Plane, str, str]:
-        """Return this rank's cross-replica group, the store address and the key prefix of the rendezvous."""
+        """Return what this rank needs for the rendezvous of `quorum`.
+
+        The result has three items: the set of ranks that this rank connects to across the replica groups, the
+        address of the store, and the key prefix in the store.
+        """
         plane = plane_of(quorum, records, self._settings.replica_id, self._settings.group_rank)
         store = records[quorum.seats[0].replica_id].rendezvous
         return plane, store, f"{self._settings.job}/{quorum.id}/{plane.name}"
@@ -159,7 +169,10 @@ class Connections:
         return self.shares is None or self.shares.plane.speaks
 
     def add_up(self, word: int) -> int:
-        """Return the sum over this group modulo `WRAP`, never 0. All ranks of all groups must call this."""
+        """Return the sum of `word` over this replica group's ranks, modulo `WRAP`.
+
+        A sum of 0 is returned as 1. All ranks of all replica groups must call this method.
+        """
         assert self.shares is not None, "only groups that shard differently call this"
         plane, words = self.shares.plane, told_by_each(self.votes, word)
         return sum(words[place] for place in plane.groups[plane.group]) % WRAP or 1
@@ -177,9 +190,10 @@ class Connections:
         self._newest_met = max(self._newest_met, quorum.id)
 
     def beside(self, work: Callable[[], None]) -> None:
-        """Run the rendezvous for an upcoming quorum in the background. `close` waits for it.
+        """Run `work`, the rendezvous for an upcoming quorum, on a background thread.
 
-        A thread that is still inside torch's native code at exit would crash the process.
+        `close` waits for that thread. A thread that is still inside torch's native code at exit would crash
+        the process.
         """
         under_way = [task for task in self._meetings if not task.wait(0)]
         self._meetings = [*under_way, self.pool.start(work, "ftkit-meet")]
@@ -239,8 +253,9 @@ class Connections:
     ) -> Work:
         """Start an in-place all-reduce of a tensor, after waiting for the process group to form.
 
-        With a `codec`, the tensor is sent quantized, and `sent` receives the dequantized values. `parts`
-        describes the model slices in the tensor, for replica groups that shard the model differently.
+        With a `codec`, the tensor is sent quantized. The dequantized values are then written to `sent`.
+        `parts` lists the parameter shards that the tensor contains. That list is needed if the replica groups
+        shard the model differently.
         """
         data = self.formed()
         if self.shares is not None and parts:

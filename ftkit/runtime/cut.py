@@ -41,8 +41,8 @@ def boxes_of(parameters: Sequence[torch.Tensor]) -> list[Box]:
 def cut_of(parameters: Sequence[torch.Tensor], *, alone: bool) -> str:
     """Return a hash of this rank's shards, or an empty string if all groups must use the same layout.
 
-    `alone` says that the group has only one rank. In a larger group, a parameter that is not a DTensor may
-    differ between the ranks.
+    `alone` says that the replica group has only one rank. In a larger group, the result is empty if any
+    parameter is not a DTensor, because such a parameter may differ between the ranks.
     """
     dists = [_dist(parameter) for parameter in parameters]
     if any((not alone) if dist is None else dist.offset is None for dist in dists):

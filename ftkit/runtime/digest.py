@@ -1,8 +1,8 @@
 """Hash the tensors that must be equal on all replicas, so that a vote can compare them.
 
-The hash covers parameters and their optimizer state. It does not cover buffers, which may differ. Any single
-flipped bit changes it. It is built from sums, so it reads the memory once, and on a GPU the CPU waits for one
-result only.
+The hash covers parameters and their optimizer state. Buffers are not covered, because they may differ. Any
+single flipped bit changes the hash. The hash is built from sums, so the memory is read only once. On a GPU,
+the CPU waits for only one result.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 """The integer type for each element size. Elements of other sizes are summed byte by byte."""
 
 _HALVES = {**_INTEGERS, 8: torch.int32}
-"""The integer type for each element size, at most 32 bits wide so that sums lose no bit modulo `WRAP`."""
+"""The integer type as which `total` reads the elements of each size.
+
+The types are at most 32 bits wide, so that no bit is lost in a sum modulo `WRAP`.
+"""
 
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
@@ -63,11 +66,13 @@ def total(
     counts: Callable[[torch.Tensor, torch.Tensor], bool],
     exempt: Container[torch.Tensor] = frozenset(),
 ) -> int:
-    """Return this rank's term of a hash that does not depend on how the replica group shards its tensors.
+    """Return this rank's part of a hash that is the same for every sharding layout.
 
-    The caller adds the terms of all ranks modulo `WRAP`. This takes several times as long as `digest`.
-    `counts(parameter, tensor)` returns True if this rank is responsible for `tensor`, which is the parameter
-    itself or a part of its optimizer state.
+    The caller adds the parts of all ranks of the replica group modulo `WRAP`. This function takes several
+    times as long as `digest`.
+
+    `counts(parameter, tensor)` returns True if this rank is responsible for hashing `tensor`. That tensor is
+    either the parameter itself or a part of the parameter's optimizer state.
     """
     found = 0
     with torch.no_grad():

@@ -71,7 +71,7 @@ class Engine:
         transport: Transport | None,
         user_data: dict[str, str],
     ) -> None:
-        """Start the keeper; the job is joined at the first step."""
+        """Start the keeper (the sidecar process that talks to etcd). The first step joins the job."""
         self.settings = settings
         self.state = StateRegistry()
         self.objects = StateObjects()
@@ -97,9 +97,10 @@ class Engine:
         self.dealer: object = None  # In local training, it assigns samples to `DataLoader`.
         self.timeline = Timeline()
         self.replaces_device_group = False
-        """Whether local training switches to gloo if the process group cannot send CPU tensors.
+        """Whether LocalSGD and DiLoCo may replace the process group with a gloo group.
 
-        If False, such a process group causes an error.
+        They need a process group that can send CPU tensors. If this attribute is False, any other process
+        group causes an error.
         """
         self.state.register("ftkit", self._load_counters, self._save_counters)
         with ExitStack() as opened:  # If creating a component fails, this closes the others.
@@ -202,7 +203,7 @@ class Engine:
         return self.current_step()
 
     def join(self) -> None:
-        """Join a quorum and heal, without beginning a step."""
+        """Join a quorum and fetch the peers' state if necessary, without beginning a step."""
         self.refuse_in_local_training()
         self._join_job()
         self.passes.updates.close()
@@ -235,7 +236,10 @@ class Engine:
         self.objects.add(objects)
 
     def _declare_objects(self) -> None:
-        """Declare the modules and optimizers among the objects, unless a wrapper has declared them."""
+        """Register the modules and optimizers in `self.objects` for the checks between replicas.
+
+        Skip those that one of ftkit's wrappers has already registered.
+        """
         if self.peers is not None:  # In local training, they differ between the replicas.
             return
         for name, module in self.objects.modules().items():
@@ -273,13 +277,17 @@ class Engine:
         codec: Codec | None = None,
         parts: Mapping[torch.Tensor, torch.Tensor] | None = None,
     ) -> Collective:
-        """Average one bucket of a backward pass; the results of all its buckets become available together.
+        """Average one gradient bucket over the replicas.
 
-        `restore` copies this replica's own gradients back into the buffer. With it, the survivors can redo
-        the all-reduce if a peer dies before the results are available, instead of repeating the step.
-        `divided_by` is the number by which the buffer is already divided, such as an earlier
-        `num_contributors()`. `codec` is the encoding for the transfer. `parts` maps each parameter to the
-        view of its gradient, and is required if `cuts_differ()`.
+        The results of all buckets of a backward pass become available together.
+
+        `restore` copies this replica's own gradients back into `buffer`. If a peer dies before the results
+        are available, `restore` lets the surviving replicas redo the all-reduce. Without `restore`, they
+        repeat the whole step.
+
+        `divided_by` is the number by which `buffer` is already divided, such as an earlier result of
+        `num_contributors()`. `codec` is the quantization for the transfer. `parts` maps each parameter to the
+        view of its gradient. `parts` is required if `cuts_differ()` is True.
         """
         self.need_step()
         self._num_buckets += 1
@@ -350,10 +358,10 @@ class Engine:
             )
 
     def note_merge(self, step: int, *, saves: bool = False, healed: bool = False) -> None:
-        """Record that the round that led to `step` is merged into the model, and run the hooks.
+        """Record that the model now includes a LocalSGD or DiLoCo synchronization, and run the hooks.
 
-        `saves` means that this group should write a checkpoint of it. `healed` means that the result was
-        received from peers.
+        `step` is the step number after that synchronization. `saves` means that this replica group should
+        write a checkpoint. `healed` means that this replica downloaded the result from its peers.
         """
         self._merged, self.saves = step, saves
         if healed:
@@ -420,22 +428,23 @@ class Engine:
             raise FtkitError(f"the members are not known before the job is joined: {how} first")
 
     def step_members(self) -> tuple[str, ...]:
-        """Return the ids of the replica groups at the start of the current step, in rank order.
+        """Return the ids of the replica groups that began the current step, in rank order.
 
-        The result is the same on every replica, whereas `members()` shrinks if a replica dies during the step
-        and the others finish the step.
+        The result is the same on every replica, and does not change during the step. In contrast, `members()`
+        shrinks if a replica dies and the survivors finish the step.
         """
         return self.step.begun_by
 
     def highest(self, number: int) -> int:
-        """Return the maximum of `number` over all members, which must call this at the same point."""
+        """Return the maximum of `number` over all replicas. All replicas must call this at the same point."""
         self.need_step()
         return self.step.ask(lambda votes: votes.highest([number])[0]) or 0
 
     def gather(self, number: int) -> list[int]:
-        """Return a non-negative number from each member, in rank order; all must call this at the same point.
+        """All-gather a non-negative integer over the replicas, and return the integers in rank order.
 
-        The list is empty if the step is lost. If a member dies afterwards, the others repeat the step.
+        All replicas must call this method at the same point. The list is empty if the step has failed. If a
+        replica dies later in the step, the survivors repeat the step.
         """
         self.need_step()
         return self.step.ask(lambda votes: told_by_each(votes, number), binds=True) or []
@@ -452,9 +461,10 @@ class Engine:
         return 0 if plan is None else plan.replica_rank
 
     def is_left_out(self) -> bool:
-        """Return whether this group was excluded from the job while it was suspended or partitioned.
+        """Return whether the peers have continued without this replica group.
 
-        Its state is then out of date until it heals at the next step.
+        That happens while a group is suspended or cut off from the network. The group's state is then out of
+        date. The group receives the current state from its peers at the next step.
         """
         if self.quorum_id:
             self.mailbox.catch_up()
@@ -463,10 +473,11 @@ class Engine:
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
     ) -> None:
-        """Register the model's names, shapes and dtypes, so that a replica with another model is refused.
+        """Register a model's parameter names, shapes and dtypes.
 
-        With `any_cut`, each group may shard it differently; see `cuts_differ`. `sent` describes how its
-        gradients are sent, which must also be the same on all replicas.
+        The job refuses a replica whose model differs. With `any_cut`, each replica group may use its own
+        sharding layout; see `cuts_differ`. `sent` is a text that describes how the gradients are sent. That
+        text must also be the same on all replicas.
         """
         self._models.append(module)
         self._in_models.update(module.parameters())
@@ -494,7 +505,10 @@ class Engine:
         self.opened.callback(lambda: (end := found()) and end())
 
     def data_has_ended(self) -> bool:
-        """Return whether all loaders are exhausted, so that no step follows and the peers may have left."""
+        """Return whether all data loaders are exhausted.
+
+        In that case no further step follows, and the peers may already have left the job.
+        """
         return bool(self._streams) and all(has_ended() for has_ended in self._streams)
 
     def in_state_callback(self) -> bool:
@@ -539,7 +553,10 @@ class Engine:
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
     def exits_at_end(self) -> bool:
-        """Return whether a `sys.exit()` call means that training has finished, because no data is left."""
+        """Return whether a `sys.exit()` call counts as the end of training.
+
+        The call counts only if all data loaders are exhausted.
+        """
         if self.data_has_ended():
             return True
         if self.saves and not (self.closed or self.mailbox.gone):

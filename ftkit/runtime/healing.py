@@ -1,9 +1,11 @@
 """Transfer the quorum's newest state to the members that are behind, at a step boundary.
 
-Sources serve their live tensors while they wait here. A healing member receives in place, and serves what it
-has received to other healing members. The tensors do not change until all members have finished.
-`ftkit.core.heal_plan` decides who serves and who fetches, the transport moves the bytes, and this module
-decides when all members may continue.
+This transfer is called a heal. The members with the newest state are the sources. They pause training and
+serve their live tensors. A member that is behind receives the state in place. It also serves the received
+data to other members that are behind. The tensors do not change until all members have finished.
+
+`ftkit.core.heal_plan` decides who serves and who fetches. The transport moves the bytes. This module decides
+when all members may continue.
 """
 
 from __future__ import annotations
@@ -56,19 +58,25 @@ class Healer:
         self._connections = connections
         self._group_rank = settings.group_rank
         self._timeout_s = settings.heal_timeout
-        """The time limit for a whole heal, for joiners and for sources."""
+        """The time limit for a whole state transfer. It applies to both receivers and senders."""
         self._lock = threading.Lock()
         self._name = ""
         """The name of the state that is being transferred."""
         self._others_failed = False
-        """Whether a member failed to receive the state, for example because local training changed it."""
+        """Whether a peer failed to receive the state.
+
+        One possible cause is that LocalSGD or DiLoCo changed the tensors during the transfer.
+        """
         self.settle: Callable[[Version], bool] = lambda version: False
-        """A callback that tries to reach a state version without downloading it; True means success."""
+        """A callback that tries to bring this replica to a given state version without a download.
+
+        The callback returns True on success.
+        """
         self._over = 0
         """The newest quorum that is known to have ended."""
         self._lends = threading.Lock()
         self._lends_in = 0
-        """The quorum in which other members wait for the copy that `lend` makes, or 0."""
+        """The id of the quorum whose members are waiting for `lend` to publish a state copy, or 0."""
 
     def check_transport(self) -> None:
         """Refuse to send the live state over the gradients' process group if that group uses NCCL."""
@@ -80,12 +88,15 @@ class Healer:
 
     @property
     def forms_meanwhile(self) -> bool:
-        """Whether the process group for gradients is created during a heal instead of afterwards.
+        """Whether the gradients' process group is created during a state transfer, not after it.
 
-        This is True if the state is sent over that group, or if the group uses NCCL, which is slow to
-        connect. Creating a gloo group would take CPU time from the heal, for which all members wait, so a
-        gloo group is created later, while the members compute. This applies only to planned quorums. In other
-        quorums, creation starts before any member knows that a heal is needed.
+        This is True if the state is sent over that group. It is also True for NCCL, which is slow to connect.
+
+        Otherwise the group uses gloo, and is created later, while the members compute. Creating the group
+        earlier would take CPU time from the transfer, for which all members wait.
+
+        The choice applies only to a quorum that was planned while the previous quorum was training. In any
+        other quorum, creation starts before the members know that a transfer is needed.
         """
         return (
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
@@ -198,13 +209,19 @@ class Healer:
 
     @staticmethod
     def is_own_fault(error: Exception) -> bool:
-        """Return whether a retry with other peers would also fail, as for an error in a callback."""
+        """Return whether the transfer failed for a local reason, such as an error in a callback.
+
+        A retry with other peers would then fail too.
+        """
         cause = error.__cause__
         peers = (SourceError, TransportAborted, TransportTimeout, GroupError)
         return isinstance(error, HealError) and cause is not None and not isinstance(cause, peers)
 
     def _begin(self, quorum_id: int, name: str) -> None:
-        """Register a transfer with `abort`. Raise `TransportAborted` if its quorum was already aborted."""
+        """Record the transfer's name, so that `abort` can cancel the transfer.
+
+        Raise `TransportAborted` if the quorum `quorum_id` was already aborted.
+        """
         with self._lock:
             self._name = name
             if self._over >= quorum_id:
@@ -222,7 +239,10 @@ class Healer:
             self._transport.configure(None)
 
     def abort(self, quorum_id: int) -> None:
-        """Abort the running or imminent fetch of a quorum that has ended. Any thread may call this."""
+        """Abort the state download of a quorum that has ended, even if the download has not started yet.
+
+        Any thread may call this method.
+        """
         with self._lock:
             self._over = max(self._over, quorum_id)
             name = self._name
@@ -233,7 +253,7 @@ class Healer:
 
     @contextmanager
     def lending(self, quorum_id: int) -> Iterator[None]:
-        """Allow `lend` to publish the script's state inside the `with` block; withdraw it on exit."""
+        """Allow `lend` to publish the script's state inside the `with` block. Stop serving on exit."""
         self._lends_in = quorum_id
         try:
             yield
@@ -283,10 +303,11 @@ class Healer:
         return isinstance(self._transport, HTTPTransport)
 
     def _use_group(self, quorum_id: int) -> None:
-        """Send the state over the quorum's process group, if the transport supports that.
+        """Make the transport send the state over the quorum's process group, if it can.
 
-        That path has no checksums, and relies on votes to compare the healed state. It is not used in local
-        training, where no vote compares states and the script may change the tensors during the transfer.
+        Such a transfer has no checksums. Instead, commit votes compare the replicas' states afterwards.
+        LocalSGD and DiLoCo never transfer state this way. Their votes do not compare states, and the script
+        may change the tensors during the transfer.
         """
         if not isinstance(self._transport, DistributedTransport) or self._state.beside_training:
             return
@@ -345,7 +366,10 @@ class Healer:
 
 
 def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:
-    """Return the sources with this group's sharding layout, or else the largest set that shares a layout."""
+    """Choose the replicas to download the state from. All chosen replicas have the same sharding layout.
+
+    Prefer this group's layout, `own`. If no source has that layout, choose the most common layout.
+    """
     by_cut: dict[str, list[str]] = {}
     for replica_id in sources:
         by_cut.setdefault(records[replica_id].cut, []).append(replica_id)

@@ -19,7 +19,10 @@ from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
 
 STDERR = 2
-"""The descriptor for stack dumps. `sys.stderr` may have been replaced by an object without one."""
+"""The file descriptor for stack dumps.
+
+`sys.stderr` is not used, because it may have been replaced by an object without a file descriptor.
+"""
 
 QUIET_S = 1.5
 """A gap between keeper heartbeats of this many seconds suggests that this process was suspended.
@@ -38,7 +41,7 @@ class Mailbox:
         self.on_abort: Callable[[ev.AbortWork], None] = lambda message: None
         self.on_leave: Callable[[str], None] = lambda why: None
         self.on_offer: Callable[[ev.Offer], bool] = lambda offer: False
-        """A callback that returns True if it has consumed the offered quorum."""
+        """A callback for each quorum that the keeper offers. If it returns True, the offer is removed."""
         self._changed = threading.Condition()
         self.offer: ev.Offer | None = None
         self.offered = 0
@@ -47,18 +50,22 @@ class Mailbox:
         self.fatal: BaseException | None = None
         """The error with which this rank must exit."""
         self.untold_since: float | None = None
-        """The monotonic time at which `fatal` was set; None once the training thread has seen it."""
+        """The monotonic time at which `fatal` was set; None once the training thread has seen the error."""
         self.waiting = "the keeper has not joined the job yet"
         self.leave: str | None = None
         self._suspects: dict[int, tuple[tuple[str, ...], float]] = {}
         """For each recent quorum, the members whose etcd keys have disappeared, and since when."""
         self.gone = False
         self._last_word = time.monotonic()
-        """The time of the last response from etcd, to this keeper or an earlier one."""
+        """The time of the last response from etcd. The value survives a restart of the keeper process."""
         self._heartbeat = math.inf
-        """The time of the keeper's last heartbeat; infinite if it is unknown and must not be waited for."""
+        """The time of the keeper's last heartbeat.
+
+        The value is infinite if no heartbeat has arrived yet or the keeper is down. `catch_up` then does not
+        wait.
+        """
         self._awake_since = -math.inf
-        """The time of the first heartbeat after the last silence."""
+        """The time of the first heartbeat after the last gap of more than `QUIET_S` seconds."""
 
     def deliver(self, message: msg.ToRank) -> None:
         """Store one message from the keeper, and run its callback."""
@@ -137,11 +144,14 @@ class Mailbox:
                 self._heartbeat = math.inf
 
     def silence_s(self) -> float:
-        """Return the seconds since the last response from etcd, to this keeper or an earlier one."""
+        """Return the seconds since the last response from etcd, even across restarts of the keeper."""
         return time.monotonic() - self._last_word
 
     def suspects(self, quorum_id: int) -> tuple[tuple[str, ...], float]:
-        """Return the members whose etcd keys disappeared without proof that they died, and since when."""
+        """Return the replicas that may be dead, and the time at which the keeper reported them.
+
+        The etcd keys of these replicas have disappeared, but there is no proof that the replicas have died.
+        """
         return self._suspects.get(quorum_id, ((), 0.0))
 
     def take_offer(self) -> tuple[ev.Offer | None, int]:

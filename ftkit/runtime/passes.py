@@ -22,7 +22,7 @@ class Replica(Protocol):
     num_shards: int
     """The number of ranks over which FSDP shards the model; each rank processes its own samples."""
     pipeline: torch.distributed.ProcessGroup | None
-    """The process group of the pipeline stages, known once a schedule has run them."""
+    """The process group of the pipeline stages. It is None until a pipeline schedule has run."""
     came: int | None
     """The id of the last backward pass that went through the wrapped model."""
 
@@ -46,13 +46,13 @@ class Passes:
     def __init__(self) -> None:
         """Create a record without any wrappers."""
         self.step = 0
-        """A counter of the steps begun on this rank, which tells the records of different steps apart."""
+        """The number of steps that this rank has begun. It identifies the step that this record describes."""
         self.watched = False
         """Whether a wrapped model reports its passes."""
         self.shares_scale = False
-        """Whether no warning about unequal loss scales is needed.
+        """Whether to skip the warning that the replicas' loss scales may differ.
 
-        Either ftkit's GradScaler keeps the scales equal on all replicas, or the warning was already logged.
+        This is True if ftkit's GradScaler keeps the scales equal, or if the warning was already logged.
         """
         self._ends: list[Callable[[], None]] = []
         """The callbacks that run after the last backward pass of a step; they may run repeatedly."""
@@ -60,7 +60,7 @@ class Passes:
         """The callbacks that run when the script discards gradients of the current step."""
         self.replicas: list[Replica] = []
         self._received: tuple[int, Sequence[object]] = (0, ())
-        """The value of `step` at the last heal, and the wrapper states that were received in that heal."""
+        """A pair: the value of `step` when a peer's state last arrived, and the wrapper states in it."""
         self.turns = Turns()
         self.updates = Updates(self)
         self.begin()
@@ -75,24 +75,30 @@ class Passes:
         self.num_begun = 0
         """The number of forward passes whose backward pass has begun."""
         self.by_hand = False
-        """Whether the script accumulates gradients itself, with the latest pass inside `no_sync()`."""
+        """Whether the latest pass ran inside `no_sync()`, with which the script accumulates gradients."""
         self.more_follow = False
         """Whether more batches follow in this step, so that the gradients are not averaged yet."""
         self.stands_in = False
-        """Whether the current batch is a filler, because there were fewer samples than ranks."""
+        """Whether the current batch is only padding, because there were fewer samples than ranks."""
         self.gathered = (0, 0)
         """The number of rows in the last `all_gather` result, and the offset of this replica's rows."""
         self.dropped = False
         """Whether the script has dropped gradients that it had computed in this step."""
         self.by_script = 0.0
-        """The number of elements that the script has averaged; infinite if it averages all gradients."""
+        """The number of tensor elements that the script itself has averaged over the replicas.
+
+        The value is infinite if the script averages all gradients.
+        """
         self.taken = 0
-        """A hash of the data positions after this step, which must be equal on all members."""
+        """A hash of the data loaders' positions after this step. All replicas must have the same value."""
         self.computes = True
         """Whether the step computes gradients; some steps consist only of a vote."""
 
     def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
-        """Register a wrapped model and its `on_end` callback, replacing wrappers of the same parameters."""
+        """Register a model wrapper, and pass the callback `end` to `on_end`.
+
+        Remove each earlier wrapper whose parameters all belong to the new wrapper.
+        """
         for other in [*self.replicas]:
             if other.parameters <= replica.parameters:  # a script may wrap its model again
                 other.remove()
@@ -105,16 +111,16 @@ class Passes:
         self._received = self.step, states
 
     def received_for(self, replica: Replica) -> object:
-        """Return the state that a peer's corresponding wrapper sent for `replica`.
+        """Return the state that a peer sent for its counterpart of the model wrapper `replica`.
 
-        Return None unless this rank has just healed.
+        Return None unless this rank has just received a peer's state.
         """
         step, states = self._received
         index = self.replicas.index(replica)
         return states[index] if index < len(states) and self.step <= step + 1 else None
 
     def on_end(self, fn: Callable[[], None]) -> None:
-        """Register `fn` to run after the last backward pass of each step, possibly more than once."""
+        """Register `fn` to run after the last backward pass of each step. `fn` may run repeatedly."""
         self._ends.append(fn)
 
     def on_drop(self, fn: Callable[[], None]) -> None:
@@ -155,7 +161,10 @@ class Passes:
         self.computes = False
 
     def add_position(self, position: int) -> None:
-        """Add a number that stands for a data position; the vote compares the sum across members."""
+        """Add a number that identifies a data loader's position to `taken`.
+
+        The commit vote checks that `taken` is equal on all replicas.
+        """
         self.taken += position
 
     def note_gathered(self, num_rows: int, own_start: int) -> None:
@@ -163,17 +172,18 @@ class Passes:
         self.gathered = num_rows, own_start
 
     def note_averaged(self, num_elements: float) -> None:
-        """Record that the script has averaged so many tensor elements itself."""
+        """Record that the script itself has averaged `num_elements` more tensor elements."""
         self.by_script += num_elements
 
     def reset_averaged(self, num_elements: float = 0.0) -> None:
-        """Reset the count of elements that the script has averaged, to exclude ftkit's own reductions."""
+        """Set `by_script` back to `num_elements`, so that ftkit's own reductions are not counted."""
         self.by_script = num_elements
 
     def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
-        """Return whether backward pass `number` reaches `parameter` through another wrapped model.
+        """Return whether a backward pass reaches `parameter` only through another wrapped model.
 
-        This is False if that backward pass also goes through the model of `replica`.
+        `number` is the id of the backward pass. The result is False if the pass also goes through the model
+        that `replica` wraps.
         """
         return replica.came != number and any(
             other.came == number and parameter in other.parameters for other in self.replicas

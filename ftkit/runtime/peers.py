@@ -30,14 +30,23 @@ _IN_FLIGHT = 3
 """The number of buckets that are in flight at a time."""
 
 _HOURS_S = 1e6
-"""The timeout for a group's ranks to wait for each other between rounds. A dead rank is detected at once."""
+"""How long the ranks of a replica group wait for each other between synchronization rounds.
+
+A dead rank is still detected immediately.
+"""
 
 
 class Peers:
-    """The interface of the round thread (`ftkit.local.round_thread`) to the other replicas."""
+    """The calls with which the background thread of LocalSGD and DiLoCo reaches the other replicas.
+
+    That thread is defined in `ftkit.local.round_thread`.
+    """
 
     def __init__(self, step: TrainingStep, state: StateRegistry, join_job: Callable[[], None]) -> None:
-        """Switch `step` to rounds. `join_job` registers this replica group with the job, once."""
+        """Make each step of `step` one synchronization round of LocalSGD or DiLoCo.
+
+        The callback `join_job` registers this replica group with the job, unless it is already registered.
+        """
         quorums, settings = step.quorums, step.quorums.settings
         self._inner = state.take("user")
         """The script's state apart from the global parameters, such as its inner optimizer's state."""
@@ -45,9 +54,9 @@ class Peers:
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
         self.apply_round: Callable[[], bool] = lambda: False
-        """A callback that applies the last round after peers have committed it.
+        """A callback that applies the result of the last synchronization, after peers have committed it.
 
-        The callback returns False if this replica does not have the round's result.
+        The callback returns False if this replica does not have that result.
         """
         self._step = step
         self._rank = step.rank
@@ -56,7 +65,7 @@ class Peers:
         self._join_job = join_job
         self._quorum_timeout_s = settings.quorum_timeout
         self._attempted = BROKEN
-        """The version that the last attempted round would produce."""
+        """The state version that results if the last attempted synchronization is committed."""
         self._awaits = self._stopped = False
         # These methods are delegated unchanged.
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
@@ -86,9 +95,9 @@ class Peers:
     def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:
         """Send the script's state from a replica that has trained to replicas that have just joined.
 
-        `old` says that this replica has trained, and `new` that it has just joined. `ask` runs the script's
-        save or load function on the training thread, which otherwise keeps training. A failure only logs a
-        warning.
+        `old` says that this replica has trained. `new` says that this replica has just joined. `ask` runs the
+        script's save or load function on the training thread. Apart from that call, training continues. A
+        failure only logs a warning.
         """
         quorums, inner = self._step.quorums, self._inner
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
@@ -189,13 +198,13 @@ class Peers:
         self.wake()
 
     def let_go_on(self) -> None:
-        """Record that the round thread has stopped, so that peers do not wait for this replica."""
+        """Record that the synchronization thread has stopped, so that peers do not wait for this replica."""
         self._step.has_ended = True
 
     # -- a round -------------------------------------------------------------------------------------
 
     def start_round(self) -> None:
-        """Start a round in the quorum that was joined."""
+        """Start a synchronization round in the current quorum."""
         quorum = self._step.quorums.quorum
         assert quorum is not None, "a quorum has been joined"
         self._attempted = Version(quorum.id, self._rank.version.step + 1)
@@ -203,7 +212,7 @@ class Peers:
 
     @property
     def version(self) -> Version:
-        """The version of the global parameters, including a round that is being applied."""
+        """The version of the global parameters. A committed update counts while it is being applied."""
         return self._attempted if self._rank.phase is Phase.APPLYING else self._rank.version
 
     def agree(self, values: Sequence[int], *, wait_long: bool = False) -> list[int]:
@@ -232,7 +241,7 @@ class Peers:
         return greatest
 
     def total(self, value: float) -> float:
-        """Return the sum of `value` over all replicas, within a started round. Raises like `agree`."""
+        """Return the sum of `value` over all replicas. Call this after `start_round`. Raises like `agree`."""
         try:
             # Use the long timeout, because a replica may be running an evaluation before its snapshot.
             return self._connections.votes.total(value, timeout_s=self._quorum_timeout_s)
@@ -265,17 +274,20 @@ class Peers:
             raise GroupError(self._rank.error or "a collective has failed")
 
     def heal(self, why: str) -> None:
-        """Mark this replica's state as corrupt, so that the next `join` replaces it, and raise GroupError."""
+        """Mark this replica's state as corrupt, and raise GroupError.
+
+        The next `join` replaces the state with a peer's state.
+        """
         error = GroupError(f"{self.name}: {why}")
         self._rank.begin_heal()
         self._step.report_error(error)
         raise error
 
     def settle(self, version: Version) -> bool:
-        """Apply the last round if peers committed it but the commit vote failed on this replica.
+        """Apply the last synchronization round if only the peers saw its commit vote succeed.
 
-        Return True on success. Peers can only have committed the round after this replica voted yes, so this
-        replica already has the complete all-reduce result.
+        Return True on success. The peers can commit a round only after this replica has voted yes. This
+        replica therefore already has the complete all-reduce result.
         """
         whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
         if not whole or version != self._attempted or not self.apply_round():

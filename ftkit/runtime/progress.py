@@ -42,27 +42,30 @@ class ProgressReporter:
         self._now.phase, self._phase_began = phase, now
 
     def return_to_script(self) -> None:
-        """Record that the rank no longer waits for a quorum, even if the script begins no step yet."""
+        """Record that the rank has stopped waiting for a quorum and is running the script's code again.
+
+        The script need not have begun a step.
+        """
         if self._now.phase not in (StepPhase.COMPUTE, StepPhase.VOTING):
             self._enter(StepPhase.COMPUTE)
             self._go_on()
 
     def pending(self, num: int, *, blocked: bool = False) -> None:
-        """Record how many collectives are waiting for peers; `blocked` means that one has waited long."""
+        """Record that `num` collectives are waiting for peers. `blocked` means that a wait is long."""
         self._now.pending, self._now.blocked = num, blocked
         self._write()
 
     def watched_by(self, thread_id: int) -> None:
-        """Record the kernel's id of the thread that calls `pending` and prints the stacks."""
+        """Record the native id of the watchdog thread, which calls `pending` and prints stack traces."""
         self._now.watchdog = thread_id
 
     @property
     def section(self) -> tuple[bytes, float]:
-        """The name and the time limit of the current section; the name is empty outside of a section."""
+        """The name and time limit of the current `Manager.section`. Without one, the name is empty."""
         return self._now.section, self._now.section_s
 
     def enter_section(self, name: bytes, limit_s: float) -> None:
-        """Record that the script has entered a section, or has returned to the enclosing one."""
+        """Record that the script has entered a `Manager.section`, or has returned to an outer section."""
         self._now.section, self._now.section_s = name, limit_s
         self._go_on()
 

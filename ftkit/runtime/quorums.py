@@ -42,9 +42,10 @@ from ftkit.runtime.telemetry import Timeline
 logger = logging.getLogger(__name__)
 
 LAST_WORD_S = 2.0
-"""How long to wait for the keeper's report about a rank that has closed its connections.
+"""How long to wait for the keeper process to report why another rank has closed its connections.
 
-Members that finish together wait equally long for each other, so that all of them receive the last vote.
+The same limit applies at shutdown. There, the replicas wait for each other, so that all of them receive the
+last vote.
 """
 
 SAVE_S = 2.0
@@ -55,7 +56,10 @@ the survivors wait without this limit.
 """
 
 JUST_NOW_S = 0.3
-"""A failure is attributed to slow peers if the watchdog saw a long wait within this many seconds."""
+"""The number of seconds for which a long wait for peers counts as recent.
+
+A failure is blamed on slow peers if the watchdog has seen such a wait recently.
+"""
 
 LOOK_AROUND_S = 1.0
 REPORT_WAIT_S = 10.0
@@ -99,15 +103,15 @@ class Quorums:
         self.driving = threading.RLock()
         """The lock that a thread must hold to advance the rank's state machine during a step."""
         self._lock = threading.Lock()
-        """The lock that is held while a thread other than the driver changes the rank."""
+        """The lock that protects `rank` against changes by threads that do not advance the state machine."""
         self.offers: dict[int, ev.Offer] = {}
-        """The offers of the newest quorums, with the records of their members."""
+        """The keeper's announcements of the newest quorums, with their members' records, by quorum id."""
         self._unmet: dict[str, str] = {}
-        """The rendezvous addresses of the other members of the last quorum, until its rendezvous succeeds."""
+        """The rendezvous addresses of the peers in the newest quorum. Cleared after the rendezvous."""
         self.quorum: Quorum | None = None
         """The last quorum whose rendezvous succeeded. Its members take part in the current step."""
         self._form: Callable[[], None] | None = None
-        """A function that forms the gradients' process group of that quorum, if that has not started yet."""
+        """A function that creates the gradients' process group for the quorum; None once it was called."""
         self._reported_quorum = 0
         """The last quorum in which a step was committed."""
         self.error: Exception | None = None
@@ -168,7 +172,7 @@ class Quorums:
     def leave(self, why: str, *, asked: bool = True) -> None:
         """Notify the keeper that this group is leaving the job, and stop waiting for other members.
 
-        `asked` means that an operator or a signal requested it before training had ended here.
+        `asked` means that an operator or a signal told the group to leave before its training had ended.
         """
         if self.rank.leaving:
             return
@@ -212,11 +216,13 @@ class Quorums:
     # -- the driver --------------------------------------------------------------------------------------
 
     def advance(self, *, can_resume: Callable[[], bool] | None = None) -> None:
-        """Carry out phases until a step can begin.
+        """Advance this rank's state machine until a step can begin.
 
-        With `can_resume`, stop when the current step can continue or is lost, and after `SAVE_S` at the
-        latest. `can_resume` returns whether the step's gradients can be reduced again. The method raises the
-        same errors as `Manager.start_step`.
+        Pass `can_resume` when the quorum has failed in the middle of a step. That callback returns whether
+        the step's gradients can be reduced again. The method then returns as soon as the step can continue or
+        has failed. It waits at most `SAVE_S` seconds for a new quorum.
+
+        The method raises the same errors as `Manager.start_step`.
         """
         rank = self.rank
         if rank.phase is Phase.READY and not (rank.error or rank.leaving or self.connections.group_votes):
@@ -284,7 +290,10 @@ class Quorums:
     # -- the phases --------------------------------------------------------------------------------------
 
     def _ask(self, until: float | None) -> None:
-        """Request a quorum and wait for an offer. Abandon the current step at the time `until`."""
+        """Request a quorum, and wait until the keeper process announces one.
+
+        If `until` is given, abandon the current step at that monotonic time.
+        """
         rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
         self.connections.allow_meeting()
         if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
@@ -392,7 +401,10 @@ class Quorums:
             form()
 
     def _compare(self) -> None:
-        """Find the members that have diverged from the majority. They heal, and do not serve their state."""
+        """Find the replicas whose state differs from the majority's.
+
+        These replicas then receive the majority's state. They do not send their own state to any peer.
+        """
         rank, own = self.rank, self.settings.replica_id
         self.progress.mark(StepPhase.HEALING)
         with self._waiting():

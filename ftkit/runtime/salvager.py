@@ -44,7 +44,11 @@ class Salvager:
         return self._news.unfinished_tasks > 0
 
     def wait_idle(self) -> None:
-        """Wait until the step has been salvaged or has failed."""
+        """Wait until this thread has handled every quorum failure that was reported.
+
+        Afterwards, either the surviving replicas have restarted the step's all-reduces, or the step has
+        failed.
+        """
         if self.busy:
             self._news.join()
 
@@ -70,7 +74,7 @@ class Salvager:
         self._news.task_done()
 
     def _save(self) -> None:
-        """Try to salvage the step, and retry if more replicas die meanwhile."""
+        """Try to redo the step's all-reduces in a new quorum. Retry if more replicas die meanwhile."""
         quorums, collectives, rank = self._quorums, self._collectives, self._quorums.rank
         with quorums.driving:
             while rank.error or rank.resumes:

@@ -56,12 +56,12 @@ class StateRegistry:
         self._create_state: CreateState | None = None
         """A function that creates an optimizer's initial state before its first step."""
         self._any_cut = False
-        """Whether each group may use its own sharding layout for all models."""
+        """Whether all models allow each replica group to use its own sharding layout."""
         self._cut: str | None = None
         self._numbers: dict[torch.Tensor, int] = {}
         """The index of each sharded parameter, which is the same in all groups."""
         self.boxes: list[Box] = []
-        """This rank's shard of each of these parameters."""
+        """This rank's shard of each parameter in `_numbers`."""
         self.divergence = Divergence()
         self._has_looked = False
         """Whether the state was checked for a missing scheduler."""
@@ -70,7 +70,7 @@ class StateRegistry:
         self.in_callback = False
         """Whether one of the script's callbacks is saving or loading a part."""
         self.received = False
-        """Whether a peer's state was loaded and the script's heal hooks have yet to be called."""
+        """Whether a peer's state was loaded, and the script's `on_heal` hooks have not run yet."""
         self.beside_training = False
         """Whether state is saved and loaded on a background thread, while training uses the models."""
 
@@ -136,8 +136,9 @@ class StateRegistry:
     def load(self, state: object, *, is_rebuild: bool | None = None) -> None:
         """Restore the structure of the models and optimizers, then pass each part its received state.
 
-        All ranks of a group must give the same `is_rebuild`, since it changes how often the callbacks run
-        (H5). The default is this rank's own answer.
+        `is_rebuild` says whether the received state has different modules, parameters or parameter groups. If
+        so, the load callbacks run twice. All ranks of a replica group must therefore pass the same value
+        (H5). By default, this rank computes the value on its own.
 
         Raises:
             JobMismatch: the state does not fit, and a retry would not change that.
@@ -211,10 +212,13 @@ class StateRegistry:
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
     ) -> None:
-        """Register a model, so that its structure is checked on joining and restored by a heal.
+        """Register a model whose structure must be the same on all replicas.
 
-        A replica with a different model is refused. `any_cut` says whether each replica group may use its own
-        sharding layout. `sent` describes how the gradients are sent.
+        The job refuses a joining replica whose model differs. Loading a peer's state also reproduces the
+        peer's later changes to the structure, such as pruning.
+
+        `any_cut` says whether each replica group may use its own sharding layout. `sent` is a text that
+        describes how the gradients are sent. That text must also be the same on all replicas.
         """
         if sent:
             self._ways.append(f"sent {sent}")
@@ -254,10 +258,10 @@ class StateRegistry:
         return [p for model in self._models.values() for p in model.parameters()]
 
     def cut(self, ranks: int) -> str:
-        """Return a hash of this rank's sharding layout, and record its shards.
+        """Return a hash of this rank's sharding layout, and store this rank's shards in `boxes`.
 
-        The result is empty if all groups must use the same layout. `ranks` is the size of this group. The
-        result is computed only once, because the models may be in use later.
+        The result is empty if all replica groups must use the same layout. `ranks` is the number of ranks in
+        this group. The result is cached, because training may be using the models during a later call.
         """
         if self._cut is None:
             known = self._optimizers and all(map(is_elementwise, self._optimizers))
@@ -268,7 +272,7 @@ class StateRegistry:
         return self._cut
 
     def numbered(self, parts: Mapping[torch.Tensor, torch.Tensor]) -> list[Part]:
-        """Return the local shards of some parameters, with the indices by which all groups identify them."""
+        """Return a pair (parameter index, local shard) for each item. All groups use the same indices."""
         return [(self._numbers[parameter], part) for parameter, part in parts.items()]
 
     def total(self, shares: Shares) -> int:
@@ -292,7 +296,11 @@ class StateRegistry:
         return min(found, key=lambda device: device.index or 0)
 
     def layout(self) -> tuple[str, ...]:
-        """Describe how gradients are sent, and the parameters that the models had when they were declared."""
+        """Return lines of text that must be equal on all replicas.
+
+        The lines describe how gradients are sent. They also list the parameters that each model had when it
+        was registered.
+        """
         return (*self._ways, *(line for lines in self._layouts.values() for line in lines))
 
 

@@ -45,7 +45,7 @@ class TrainingStep:
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
         self.begun_by: tuple[str, ...] = ()
-        """The ids of the replicas at the start of the current step, or of the last step between steps."""
+        """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
         self._begun_in = 0
         """The id of the quorum in which that step began."""
         self.cuts_differ = False
@@ -53,13 +53,16 @@ class TrainingStep:
         self.passes = Passes()
         self.batch_check = BatchCheck()
         self.signalled = ""
-        """The signal that asks this process to leave; the handler records it and the watchdog acts on it."""
+        """The name of the signal that asks this process to leave the job.
+
+        The signal handler sets this attribute. The watchdog thread then starts the graceful exit.
+        """
         self.stays_until = 0.0
-        """The monotonic time until which leaving is delayed, so that this member can hand over its work."""
+        """The monotonic time before which this replica does not leave, so that it can send its updates."""
         self.by_rounds = False
-        """Whether the steps are rounds of local training, which handles its own retries."""
+        """Whether each step is a synchronization round of LocalSGD or DiLoCo, which retry on their own."""
         self.has_ended = False
-        """Whether local training has ended here, so that the peers run their next round without it."""
+        """Whether LocalSGD or DiLoCo has stopped on this replica. The peers then continue without it."""
         self.batches_committed = 0
         """The number of batches in the committed steps, counting one per replica and step."""
         self._computing = False
@@ -76,7 +79,7 @@ class TrainingStep:
         They then take part in no collective until this rank begins that step too.
         """
         self._weight: float | None = None
-        """The factor of this member's contribution to the averages, if the members have weights."""
+        """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self.collectives = Collectives(self._launch, self.fail, self._gate)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self._mailbox.on_abort = lambda message: self.abort(
@@ -115,11 +118,12 @@ class TrainingStep:
         return self._computing and not (self._bound or self.by_rounds) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
-        """Return whether the averages of a backward pass have arrived on all ranks of the group.
+        """Return whether all ranks of this group have received the averaged gradients.
 
-        After this point the step cannot be salvaged, so either all ranks use the averages or none does. The
-        thread that has waited for the last average calls this; `current` returns whether the averages are
-        still valid.
+        The gradients are those of one backward pass. Once the script uses them, the all-reduce cannot be
+        redone after a peer's death. Therefore either all ranks use the averages, or no rank does. The caller
+        is the thread that waited for the last average. The callback `current` returns whether the averages
+        are still valid.
         """
         if self._connections.group_votes is None:
             return True
@@ -171,7 +175,10 @@ class TrainingStep:
     # -- the step ----------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Join a quorum and heal without beginning a step; this is free if nothing has changed."""
+        """Join a quorum and fetch the peers' state if necessary, without beginning a step.
+
+        The call is cheap if the quorum has not changed.
+        """
         if self.started:
             return
         if self.committing:
@@ -192,7 +199,10 @@ class TrainingStep:
             raise
 
     def _tell(self) -> None:
-        """Record that a fatal error is reaching the script, so the watchdog need not kill the process."""
+        """Record that a fatal error is being raised to the script.
+
+        The watchdog then does not need to kill the process.
+        """
         if not self.by_rounds:  # In local training, it has yet to reach the training thread.
             self.told()
 
@@ -251,11 +261,11 @@ class TrainingStep:
         return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts, is_bucket=call.held)
 
     def ask(self, question: Callable[[BallotBox], T], *, binds: bool = False) -> T | None:
-        """Run a small collective that all members call at the same point; return None if the step failed.
+        """Run a small collective over all replicas. Return the result, or None if the step has failed.
 
-        `binds` means that the members use the result in their computation, so the step must be repeated if a
-        member dies. Between steps, the members are those of the last step, even if other replicas are about
-        to join.
+        All replicas must call this method at the same point. Set `binds` if the replicas use the result in
+        their computation. The step is then repeated if a replica dies. Between steps, the replicas of the
+        last step take part. Replicas that are about to join do not.
         """
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
@@ -302,7 +312,10 @@ class TrainingStep:
         return self._in_group(lambda: self._connections.agree(words))
 
     def _in_group(self, ask: Callable[[], T]) -> T:
-        """Run a collective within this group; if one of its ranks has exited, all of them exit."""
+        """Call `ask`, which runs a collective among the ranks of this replica group.
+
+        If another rank of the group has exited, raise an error that stops this rank too.
+        """
         try:
             return ask()
         except GroupError as error:
@@ -328,7 +341,10 @@ class TrainingStep:
             self._weight = weight / total
 
     def average(self, metrics: Mapping[str, float], weight: float, *, by_all_ranks: bool) -> dict[str, float]:
-        """Average numbers over the members; return them unchanged if that fails or the names differ."""
+        """Average `metrics` over the replicas.
+
+        Return this replica's own values if the collective fails, or if the replicas pass different names.
+        """
         names = sorted(metrics)
         tag = float(crc32("\n".join(names).encode()))
         # A replica without samples may report NaN.
@@ -356,7 +372,7 @@ class TrainingStep:
     # -- the vote ----------------------------------------------------------------------------------
 
     def vote(self) -> bool:
-        """End the step and return whether it is committed, in which case the update must be applied."""
+        """End the step with the commit vote. If the result is True, the caller must apply the update."""
         self._progress.mark(StepPhase.VOTING)
         self._end_reductions()
         self.started = False
@@ -439,7 +455,7 @@ class TrainingStep:
     # -- shutdown -----------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Stop the salvager's thread; this is idempotent."""
+        """Stop the background thread that redoes all-reduces after a failure. This is idempotent."""
         self._computing = False
         self._salvager.close()
 

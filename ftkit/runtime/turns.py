@@ -16,13 +16,13 @@ The script may never return to its first optimizer.
 ALONE = 20
 """The limit that replaces `PATIENCE` while only one optimizer has stepped.
 
-It is lower because a script may train two models one after the other.
+This limit is lower, because a script may train two models one after the other.
 """
 RECENT = 64
-"""The number of recent optimizer steps that are considered when predicting the end of a loop iteration.
+"""How many recent optimizer steps are used to predict the end of a loop iteration.
 
-A position in the loop does not count as the end if the iteration continued past it within this many steps.
-Some scripts add an extra step to only some iterations.
+Some scripts add an extra step to only some iterations. A position in the loop therefore counts as the end
+only if no recent iteration continued past that position.
 """
 
 
@@ -31,23 +31,29 @@ class Turns:
 
     def __init__(self) -> None:
         self.following = 0
-        """The position in the loop of the step after the current vote; replicas may join at position 0."""
+        """The position of the next optimizer step within the loop iteration.
+
+        Replicas may join at position 0.
+        """
         self._knows_top = False
         """Whether the first optimizer has ever stepped after another one."""
         self.optimizers: WeakSet[object] = WeakSet()
-        """The optimizers that cast votes; one that the script has discarded drops out."""
+        """The optimizers that run their own commit votes. The set holds only weak references."""
         self._first = 0
         self._place = (0, 0)
         """The id of the optimizer that is stepping, and the number of its consecutive steps."""
         self._ends: dict[tuple[int, int], bool] = {}
-        """For each loop position, whether a new iteration began after its last occurrence."""
+        """For each loop position, whether the iteration ended there the last time."""
         self._goes_on: dict[tuple[int, int], int] = {}
-        """For each loop position, the last vote at which the iteration continued past that position."""
+        """For each loop position, the last vote at which the iteration did not end there."""
         self._num_votes = self._waits = 0
 
     @property
     def has_top(self) -> bool:
-        """Whether the script returns to its first optimizer; this is assumed during the first votes."""
+        """Whether the script's loop returns to its first optimizer after stepping another optimizer.
+
+        With several optimizers, this is assumed to be true during the first `ALONE` votes.
+        """
         return len(self.optimizers) > 1 and (self._knows_top or self._num_votes < ALONE)
 
     def merge(self, optimizer: object) -> None:

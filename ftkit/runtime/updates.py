@@ -49,7 +49,7 @@ class StepRecord(Protocol):
     turns: Turns
 
     def end(self) -> None:
-        """Average the gradients that are not averaged yet, which begins a step if there are any."""
+        """Average the gradients that are not averaged yet. If there are any, this begins a step."""
 
 
 class Updates:
@@ -65,15 +65,15 @@ class Updates:
         """
         self._is_open = False
         self.last_voted_in: int | None = None
-        """The number of the step, as `Passes` counts it, that the last vote has ended."""
+        """The value of `Passes.step` at the last commit vote."""
         self.committed = False
         """The result of the last vote."""
         self._stepped: list[torch.optim.Optimizer] = []
         self._expected: list[Wrapper] = []
-        """The optimizers that have yet to apply their part of the last update, or to skip it."""
+        """The optimizers that are expected to reuse the last commit vote, but have not stepped yet."""
 
     def add(self, wrapper: Wrapper) -> None:
-        """Register an optimizer for as long as the script keeps it."""
+        """Register an optimizer. Only a weak reference is kept."""
         self._wrappers = [*map(weakref.ref, self.wrappers), weakref.ref(wrapper)]
         self._passes.turns.optimizers.add(wrapper)
 
@@ -102,7 +102,11 @@ class Updates:
         return optimizer in self._stepped
 
     def vote(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
-        """Return whether `optimizer` may update its parameters; vote unless the last vote covers it."""
+        """Return whether `optimizer` may update its parameters.
+
+        Reuse the last commit vote if another optimizer ran that vote for the same gradients. Otherwise run a
+        new vote.
+        """
         if len(self._wrappers) == 1:  # Most scripts have one optimizer, which needs no bookkeeping.
             self._is_open = False
             self.committed = voter.should_commit()
@@ -134,9 +138,10 @@ class Updates:
     def finish(
         self, optimizer: torch.optim.Optimizer, voter: Voter, error: BaseException | None = None
     ) -> None:
-        """Record the update of `optimizer`, and finish the step unless another optimizer is expected.
+        """Record that `optimizer` has applied its update.
 
-        If an expected optimizer does not follow, the step is finished when the next one begins.
+        Finish the training step unless another optimizer is expected to step. If the expected optimizer never
+        steps, the training step is finished when the next training step begins.
         """
         for reference in self._wrappers:
             if (wrapper := reference()) is not None and wrapper.optimizer is optimizer:

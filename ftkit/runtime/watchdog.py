@@ -25,12 +25,12 @@ CALM_S = 0.05
 ALERT_S = 0.02
 
 PARTED_S = 0.3
-"""The seconds that a wait must last before the watchdog checks for replicas in different collectives."""
+"""How many seconds a rank waits before the watchdog checks whether its peers are in another collective."""
 
 BLOCKED_S = 0.5
-"""The seconds after which a rank that waits for peers is reported as blocked rather than hung.
+"""After this many seconds of waiting for peers, a rank is reported as blocked, not as hung.
 
-Redoing an all-reduce after a peer's death causes shorter waits.
+The waits that occur when an all-reduce is redone after a peer's death are shorter.
 """
 
 LAST_WORD_S = 1.2
@@ -81,10 +81,10 @@ class Watchdog:
             quorums.waited_long_at = now
 
     def _end_with_group(self) -> None:
-        """Exit the process if another rank of the group has died and the training thread is stuck on it.
+        """Exit the process if another rank of the group has died and the training thread is still blocked.
 
-        A collective within the group can block for minutes: NCCL does not detect the failure, and gloo
-        reports it only to the neighboring ranks.
+        A collective within the group can block for minutes. NCCL does not detect the failure, and gloo
+        reports the failure only to the neighboring ranks.
         """
         since = self._mailbox.untold_since
         if self._num_ranks > 1 and since is not None and time.monotonic() - since > LAST_WORD_S:
@@ -97,10 +97,11 @@ class Watchdog:
             os._exit(1)
 
     def _let_go_on(self) -> None:
-        """Leave the job if local training has finished here, once peers continue or the quorum ends.
+        """Leave the job after LocalSGD or DiLoCo has finished on this replica.
 
-        While no peer continues, as when all replicas have finished, this replica group stays in the job.
-        Otherwise a replica that restarts now would train again from the beginning.
+        The replica leaves only when a peer continues training or the quorum ends. Until then it stays in the
+        job, for example when all replicas have finished. Otherwise a replica that restarts now would train
+        again from the beginning.
         """
         step, quorums = self._step, self._step.quorums
         if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):

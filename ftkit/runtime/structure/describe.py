@@ -24,7 +24,10 @@ from transport.state.dtypes import NAMES
 
 
 class Declared:
-    """A registered model and its structure at registration, which a newly started replica also has."""
+    """A registered model, and the structure that the model had when it was registered.
+
+    A newly started replica begins with that same structure.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
@@ -84,7 +87,7 @@ class Description:
         return self._numbers[id(parameter)]
 
     def _alias(self, orphan: torch.Tensor, models: Mapping[str, Declared]) -> int | None:
-        """Return the number of the models' parameter that has the same memory as `orphan`, if any."""
+        """Return the index of the model parameter that shares its memory with `orphan`, or None."""
         current = (p for declared in models.values() for p in declared.model.parameters() if is_plain(p))
         return next((self._number(p) for p in current if is_plain(orphan) and p.is_set_to(orphan)), None)
 
@@ -120,7 +123,10 @@ class Description:
         return specs
 
     def _send_changed(self, name: str, declared: Declared, module: nn.Module, spec: ModuleSpec) -> bool:
-        """Add the values that a joiner may lack; return whether a parameter has changed its shape."""
+        """Add the module's tensors that a joining replica may lack to `values`.
+
+        Return whether a parameter is new or has changed its shape.
+        """
         is_resized = False
         for key, parameter in module._parameters.items():
             if parameter is not None and declared.parameters.get(parameter, "new") != shape_of(parameter):

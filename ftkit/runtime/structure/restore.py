@@ -1,4 +1,4 @@
-"""Change the declared models and optimizers so that they have the structure that a source has described.
+"""Change the registered models and optimizers to match the structure that a peer has described.
 
 Existing modules and parameters are kept wherever possible, because the script holds references to them.
 """
@@ -33,14 +33,14 @@ class Restoration:
     def __init__(
         self, state: Any, models: Mapping[str, Declared], optimizers: Sequence[torch.optim.Optimizer]
     ) -> None:
-        """`state` is what `Description.as_state` returned on the source."""
+        """`state` is what `Description.as_state` returned on the sending replica."""
         self._theirs = msgspec.json.decode(state["structure"], type=Structure)
         self._values, self._blueprints, self._options = state["values"], state["blueprints"], state["options"]
         self._models, self._optimizers = models, optimizers
         self._parameters: dict[int, torch.Tensor] = {}
-        """The local parameter for each parameter of the source."""
+        """The local parameter for each parameter index of the sending replica."""
         self._taken: set[int] = set()
-        """The ids of these local parameters."""
+        """The `id()` of each value in `_parameters`."""
         self._restored: list[tuple[str, nn.Module, ModuleSpec]] = []
         self._device = torch.device("cpu")
 
@@ -118,7 +118,10 @@ class Restoration:
         originals: Mapping[str, nn.Module],
         packages: set[str],
     ) -> nn.Module | None:
-        """Find or build the local counterpart of a module; `present` is the module that is in its place."""
+        """Find or build the local counterpart of one of the peer's modules.
+
+        `present` is the local module that is currently at the same path.
+        """
         spec = specs[index]
         blueprint = self._blueprints.get(join(name, spec.path))
         original = None if spec.origin is None else originals.get(spec.origin)
@@ -250,7 +253,10 @@ class Restoration:
                 optimizer.state.pop(parameter, None)
 
     def _optimized(self, number: int, candidates: list[torch.Tensor], group: int) -> torch.Tensor:
-        """Return an optimizer's parameter. Those outside of the models are matched by order and shape."""
+        """Return the local counterpart of a parameter in the peer's optimizer.
+
+        Parameters that belong to no model are matched by order and shape.
+        """
         if number in self._parameters:
             return self._parameters[number]
         spec, is_orphan = self._theirs.parameters[number], number in self._theirs.orphans
@@ -277,10 +283,11 @@ def _is_split_further(optimizer: torch.optim.Optimizer, spec: OptimizerSpec) -> 
 
 
 def _set_children(module: nn.Module, spec: ModuleSpec, modules: Mapping[int, nn.Module | None]) -> None:
-    """Give a module the children in its description.
+    """Give `module` the children that `spec` lists.
 
-    During a rolling upgrade the two scripts may differ in modules without parameters. A child is therefore
-    removed only if the source has removed it, and a child that only the source has declared is skipped.
+    During a rolling upgrade, this replica and the peer may run different scripts. Their models may then
+    differ in modules without parameters. A local child is therefore removed only if the peer has removed that
+    child during training. A child that only the peer's script defines is skipped.
     """
     wanted = {
         key: None if index is None else modules[index]
@@ -327,7 +334,7 @@ def _assign(table: Any, wanted: Mapping[str, object]) -> None:
 
 
 def _write(tensor: torch.Tensor, value: torch.Tensor) -> None:
-    """Give a tensor the received values, unless the heal has written them straight into its memory."""
+    """Copy the received `value` into `tensor`, unless the state transfer has already written it there."""
     if not is_plain(tensor) or tensor.data_ptr() == value.data_ptr():
         return
     if any(stride == 0 for stride in tensor.stride()):  # an expanded tensor cannot be written in place

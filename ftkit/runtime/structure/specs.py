@@ -1,4 +1,7 @@
-"""Define the description of models and optimizers that a source sends. It is plain data, encoded as JSON."""
+"""Define the description of models and optimizers that is sent to a joining replica.
+
+The description is plain data, encoded as JSON.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ class TensorSpec(msgspec.Struct, array_like=True):
     requires_grad: bool
     on_host: bool
     is_plain: bool
-    """False for a tensor that a joiner cannot create: a subclass, or a sparse or quantized tensor."""
+    """False for a tensor that a joining replica cannot create.
+
+    Examples are tensor subclasses, sparse tensors and quantized tensors.
+    """
 
 
 class HookSpec(msgspec.Struct, array_like=True):
@@ -64,9 +70,10 @@ class Structure(msgspec.Struct):
     optimizers: list[OptimizerSpec]
     parameters: list[TensorSpec]
     orphans: dict[int, int | None]
-    """Parameters that an optimizer still holds, although they were removed from their model.
+    """The parameters that were removed from their model, but that an optimizer still holds.
 
-    The value is the parameter that shares the orphan's memory, as after `weight_norm`, or None.
+    Each key is the index of such a parameter. The value is the index of a model parameter that shares its
+    memory, as after `weight_norm`. The value is None if there is no such model parameter.
     """
 
 
