@@ -60,7 +60,8 @@ class Restoration:
         for optimizer, spec, options in zip(
             self._optimizers, self._theirs.optimizers, self._options, strict=False
         ):
-            if blueprints.name_of(type(optimizer)) == spec.kind and not _is_split_further(optimizer, spec):
+            is_same_class = blueprints.name_of(type(optimizer)) == spec.kind
+            if is_same_class and not self._is_from_another_script(optimizer, spec):
                 self._optimizer(optimizer, spec, options)
 
     def finish(self) -> None:
@@ -272,14 +273,19 @@ class Restoration:
         next(iter(self._models.values())).parameters[orphan] = spec.shape  # for the next replica that joins
         return self._take(number, orphan)
 
+    def _is_from_another_script(self, optimizer: torch.optim.Optimizer, spec: OptimizerSpec) -> bool:
+        """Return whether an optimizer has more groups than the peer's for a reason other than training.
 
-def _is_split_further(optimizer: torch.optim.Optimizer, spec: OptimizerSpec) -> bool:
-    """Return whether `optimizer` has more parameter groups than the peer's, but no more parameters.
-
-    The two replicas then run different scripts, and loading the state should fail.
-    """
-    own = [group["params"] for group in optimizer.param_groups]
-    return len(own) > len(spec.groups) and sum(map(len, own)) <= sum(map(len, spec.groups))
+        Training may remove a group with parameters of a model. Any other surplus group means that this
+        replica runs another script, so `load_state_dict` should refuse the peer's state.
+        """
+        if len(optimizer.param_groups) <= len(spec.groups):
+            return False
+        own = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        theirs = [number for group in spec.groups for number in group]
+        own_outside = sum(all(p not in model.parameters for model in self._models.values()) for p in own)
+        their_outside = sum(n not in self._parameters and n not in self._theirs.orphans for n in theirs)
+        return len(own) <= len(theirs) or own_outside > their_outside
 
 
 def _set_children(module: nn.Module, spec: ModuleSpec, modules: Mapping[int, nn.Module | None]) -> None:
