@@ -94,6 +94,7 @@ def test_fabric_shards_a_model_over_each_group(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
+@pytest.mark.extended
 def test_sharded_fabric_resumes_from_the_checkpoint_of_one_process(tmp_path: Path) -> None:
     """It loads the weights and the optimizer's moments, and saves them as one process would."""
     words = ("torch.distributed.run", "--standalone", "--nproc-per-node", "2")

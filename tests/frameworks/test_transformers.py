@@ -71,6 +71,7 @@ def test_a_suspended_replica_continues_in_a_later_epoch_and_becomes_the_writer(
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.extended
 def test_grpo_continues_with_one_replica_and_heals_one_whose_checkpoint_is_unreadable(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:

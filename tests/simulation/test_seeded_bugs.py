@@ -463,6 +463,8 @@ CLASH = scripted(
 """Etcd loses quorum 1, and a joining replica that never saw it forms another quorum 1."""
 
 HANGS = several(draw_hang)
+LONG_HANGS = several(lambda seed: draw_hang(1080 + seed))
+"""Few schedules keep a member waiting often enough to exhaust its retries. Seed 1084 is the first."""
 ANY = several(draw_any)
 TAKEOVERS = several(draw_takeover)
 HEALS = several(draw_schedule, kinds=["kill source", "bad heals", "crash", "join"])
@@ -510,7 +512,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_proposal_ignores_an_end_that_it_has_not_seen, "I11", several(draw_end)),
     (the_first_replica_starts_alone, "I12", several(draw_start)),
     (hangs_are_not_detected, "I6", HANGS),
-    (failures_of_peers_count, "I13", HANGS),
+    (failures_of_peers_count, "I13", LONG_HANGS),
     (any_abort_is_a_complaint, "I13", HANGS),
     (sections_are_ignored, "I13", HANGS),
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),

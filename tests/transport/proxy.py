@@ -70,7 +70,7 @@ class Proxy:
                 if mangle is not None:
                     out = mangle(self, before, data)
                     before += len(data)
-                if out is None:
+                if out is None or self.stop.is_set():
                     break
                 sink.sendall(out)
                 if mangle is not None:
