@@ -135,7 +135,11 @@ def __getattr__(name: str) -> Any:
 
 
 class WorldSizeMode(enum.Enum):
-    """Whether all available replicas train, or only `min_replica_size` while the rest wait as spares."""
+    """Chooses how many replicas train.
+
+    With `DYNAMIC`, all available replicas train. With `FIXED_WITH_SPARES`, only `min_replica_size` replicas
+    train, and the others wait as spares.
+    """
 
     DYNAMIC = 0
     FIXED_WITH_SPARES = 1
@@ -172,18 +176,29 @@ class Manager(ours.Manager):
         return super().allreduce(tensor, should_quantize, average=average and reduce_op == dist.ReduceOp.AVG)
 
     def start_quorum(self, *_: object, **__: object) -> int:
-        """Begin a step. The arguments are ignored, because a replica always heals before it computes."""
+        """Begin a training step.
+
+        torchft's arguments are ignored. In ftkit, a replica that joins always receives the current state
+        before it computes.
+        """
         return self.start_step()
 
     def wait_quorum(self) -> None:
-        """Return immediately, because the quorum is already formed when a step has begun."""
+        """Do nothing.
+
+        torchft waits here until it knows which replicas take part in the step. ftkit already knows that when
+        the step begins.
+        """
 
     def should_commit(self, timeout: object = None) -> bool:
         """Vote on committing the step. `timeout` is ignored in favor of the manager's own timeout."""
         return super().should_commit()
 
     def set_state_dict_fns(self, load_state_dict: Load, state_dict: Save) -> None:
-        """Register functions that load and save a part of the state that a joining replica receives."""
+        """Register two functions that copy state to a replica that joins.
+
+        `state_dict` is called on a running replica. `load_state_dict` receives the result on the new one.
+        """
         name = "set_state_dict_fns" if "user" in self._engine.state.names else "user"
         self.register_state_dict_fn(name, load_state_dict, state_dict)
 
@@ -213,9 +228,10 @@ class DistributedDataParallel(ddp.DistributedDataParallel):
 
 
 class DistributedSampler(TorchSampler[Any]):
-    """A torch sampler that splits the data over all ranks of the maximum number of replica groups.
+    """A torch sampler that gives each rank of each replica group a fixed share of the data.
 
-    The samples of an absent group are skipped. `ftkit.DataLoader` reassigns them instead.
+    The shares are computed for the maximum number of groups. While a group is down, its samples are skipped.
+    `ftkit.DataLoader` gives such samples to the other groups instead.
     """
 
     def __init__(

@@ -60,7 +60,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         self._trackers_wanted: tuple[Any, Any] | None = None
         self._processes = Processes(self.manager, self.state, distributed=True)
         self._companions: list[Any] = []
-        """The models that are not trained, and the objects that are registered for checkpointing."""
+        """Extra objects whose state is copied to a replica that joins.
+
+        These are the models that are not trained, and objects passed to `register_for_checkpointing`.
+        """
         self.manager.register_state_dict_fn("companions", self._load_companions, self._save_companions)
 
     @property
@@ -80,7 +83,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     @property
     def is_main_process(self) -> bool:
-        """Whether this replica prints, logs and saves. Always False while it is excluded from the quorum."""
+        """Whether this replica prints, logs and saves.
+
+        The value is always False while the other replicas train without this one.
+        """
         prepared = self.__dict__.get("_prepared")  # Accelerate reads this property in its constructor
         is_excluded = prepared is not None and engine_of(prepared.manager).is_left_out()
         return bool(super().is_main_process) and not is_excluded
@@ -98,15 +104,18 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return model
 
     def prepare_optimizer(self, optimizer: torch.optim.Optimizer, device_placement: Any = None) -> Any:
-        """Wrap the optimizer so that it updates only after the replicas have voted to commit the step."""
+        """Wrap the optimizer, so that a failed step does not change the weights.
+
+        The replicas vote on whether each step has succeeded. The wrapper updates the weights only if it has.
+        """
         if not getattr(optimizer, "_is_accelerate_prepared", False):
             optimizer, device_placement = self._prepared.optimizer(optimizer), False
         return super().prepare_optimizer(optimizer, device_placement)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
-        """Send the scheduler's state to replicas that join.
+        """Register the scheduler, so that a replica that joins receives the scheduler's state.
 
-        If a training step fails, any `scheduler.step()` that follows the failed step is undone.
+        A script also calls `scheduler.step()` after a training step that failed. ftkit undoes that call.
         """
         if not getattr(scheduler, "_is_accelerate_prepared", False):
             self._prepared.schedule(scheduler)
@@ -152,7 +161,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
             companion.load_state_dict(state)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        """Return a prepared loader unchanged, because `load_state` has restored its position."""
+        """Skip batches only if the loader was not prepared by this `Accelerator`.
+
+        A prepared loader is returned unchanged. `load_state` has already moved it to the saved position.
+        """
         if isinstance(dataloader, _Loader):
             return dataloader
         return super().skip_first_batches(dataloader, num_batches)
@@ -162,7 +174,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return self._prepared.no_sync(model)
 
     def join_uneven_inputs(self, joinables: Any, even_batches: Any = None) -> AbstractContextManager[Any]:
-        """Return an empty context, because prepared loaders give all replicas the same number of steps."""
+        """Return a context manager that does nothing.
+
+        DDP needs this method when some ranks run out of batches early. Prepared loaders give all replicas the
+        same number of steps.
+        """
         if even_batches not in (None, self.even_batches):
             raise options.refuse("join_uneven_inputs(even_batches=...)", "set it in DataLoaderConfiguration")
         return nullcontext(joinables)
@@ -184,28 +200,39 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return self._checkpoints.save(lambda folder: save(folder, safe_serialization, **more), output_dir)
 
     def load_state(self, input_dir: Any = None, *arguments: Any, **more: Any) -> None:
-        """Load a checkpoint. If it is damaged, use an older one or the state of the other replicas."""
+        """Load a checkpoint.
+
+        If the checkpoint is damaged, an older one is tried. If none can be loaded, another replica may still
+        send its training state.
+        """
         load = super().load_state
         self._checkpoints.load(lambda folder: load(folder, *arguments, **more), input_dir)
 
     # -- collectives -------------------------------------------------------------------------------------
 
     def _scope(self) -> AbstractContextManager[None]:
-        """Return the context in which to run a collective.
+        """Return a context manager that decides who takes part in a collective.
 
-        During evaluation every replica reads all samples, so the context makes the collective local.
+        In training, all replicas take part. In evaluation, this replica acts alone, because it reads all
+        samples itself.
         """
         loader = self.gradient_state.active_dataloader
         with torch.set_grad_enabled(torch.is_grad_enabled() or getattr(loader, "trains", False)):
             return nullcontext() if self._prepared.is_training() else self._processes.single()
 
     def gather(self, tensor: Any) -> Any:
-        """Concatenate the tensors of all replicas in training. In evaluation, return this replica's."""
+        """Concatenate the tensors of all replicas.
+
+        In evaluation, the input is returned unchanged, because each replica reads all samples.
+        """
         with self._scope():
             return self._processes.gather(tensor)
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        """Gather tensors or lists as `gather` does, without the samples that pad an epoch's last batch."""
+        """Gather tensors or lists as `gather` does, and remove the padding.
+
+        The last batch of an epoch may be filled up with repeated samples. A metric should not count those.
+        """
         if not use_gather_object and _holds_only_tensors(input_data):
             return super().gather_for_metrics(input_data)
         with self._scope():
@@ -213,14 +240,20 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return super().gather_for_metrics(gathered, use_gather_object=True)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        """Reduce tensors over the replicas in training. In evaluation, return this replica's."""
+        """Reduce tensors over the replicas.
+
+        In evaluation, only this replica's values are used, because each replica reads all samples.
+        """
         with self._scope():
             return self._processes.reduce(tensor, reduction, scale)
 
     def pad_across_processes(
         self, tensor: Any, dim: int = 0, pad_index: float = 0, pad_first: bool = False
     ) -> Any:
-        """Pad tensors to the largest size of any replica in training, so that they can be gathered."""
+        """Pad tensors to the same size on all replicas, so that they can be gathered.
+
+        In evaluation, nothing is padded.
+        """
         with self._scope():
             return self._processes.pad_across_processes(tensor, dim, pad_index, pad_first)
 
@@ -237,7 +270,11 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     # -- logging and shutdown ----------------------------------------------------------------------------
 
     def init_trackers(self, *arguments: Any, **settings: Any) -> None:
-        """Store the arguments. The trackers are created when this replica first logs as the main process."""
+        """Remember the arguments, but do not create the experiment trackers yet.
+
+        Any replica may become the main process later. A replica creates the trackers when it first logs in
+        that role.
+        """
         self._trackers_wanted = arguments, settings
 
     def log(self, values: dict[str, Any], step: int | None = None, log_kwargs: Any = None) -> None:
@@ -263,7 +300,10 @@ def _holds_only_tensors(data: Any) -> bool:
 
 
 class _Loader(PreparedLoader, DataLoaderStateMixin):  # type: ignore[misc]  # as above
-    """A prepared loader that reports the end of an epoch to Accelerate, for gradient accumulation."""
+    """The data loader that `prepare` returns.
+
+    It tells Accelerate which batch is the last of an epoch. Gradient accumulation needs to know that.
+    """
 
     _is_accelerate_prepared = True
     remainder: int

@@ -41,7 +41,11 @@ def staged(folder: Path, writer: str) -> Iterator[Path]:
 
 
 def finish_save(folder: Path) -> None:
-    """Move the files of a committed save into place. Several replicas may do this at the same time."""
+    """Move completely written checkpoint files from their temporary subfolder into `folder`.
+
+    This also completes a save whose writer crashed while moving the files. Several replicas may call this
+    function at the same time.
+    """
     for written in folder.glob(f"{_WRITTEN}*"):
         for path in [Path(root, name) for root, _, names in os.walk(written) for name in names]:
             target = folder / path.relative_to(written)
@@ -60,7 +64,10 @@ def numbered(parent: Path, prefix: str) -> dict[int, Path]:
 
 
 def with_older(folder: Path) -> list[Path]:
-    """Return a checkpoint folder such as `checkpoint-30`, followed by its lower-numbered siblings."""
+    """Return `folder`, followed by the older checkpoint folders next to it.
+
+    For `checkpoint-30`, the result may be `checkpoint-30`, `checkpoint-20` and `checkpoint-10`.
+    """
     match = re.fullmatch(r"(.*?)(\d+)", folder.name)
     if match is None:
         return [folder]
@@ -69,7 +76,10 @@ def with_older(folder: Path) -> list[Path]:
 
 
 class LoadFailure:
-    """Holds the error from loading a checkpoint until it is known whether a peer can supply the state."""
+    """Remembers that a checkpoint could not be loaded.
+
+    The error is not raised at once, because another replica may still send its training state.
+    """
 
     def __init__(self) -> None:
         self._first: tuple[Path, Exception] | None = None

@@ -40,7 +40,7 @@ def refuse(option: str, reason: str) -> ConfigError:
 
 
 def warn_of_unsendable(name: str) -> None:
-    """Warn that the state of an object cannot be healed."""
+    """Warn that a replica that joins will not receive the state of the object called `name`."""
     logger.warning(
         "a replica that joins does not receive the state of %s, because its state_dict() holds something "
         "other than tensors, numbers, strings, lists and dicts",
@@ -66,7 +66,10 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
 
 
 def check_accelerator(accelerator: Any) -> None:
-    """Refuse unsupported settings that a constructed `Accelerator` got from arguments or the environment."""
+    """Raise a `ConfigError` if an `Accelerator` has a setting that ftkit does not support.
+
+    This check runs after the constructor. It therefore also sees settings from environment variables.
+    """
     if accelerator.distributed_type != DistributedType.NO:
         raise ConfigError(
             "Accelerate is running in distributed mode, but each process is a replica with ftkit; start the "
@@ -99,7 +102,10 @@ def with_timeout(settings: Mapping[str, Any], timeout: timedelta | None) -> dict
 
 
 def ddp_options(accelerator: Any) -> dict[str, Any]:
-    """Return the arguments of `ftkit.replicate` for the accelerator's `DistributedDataParallelKwargs`."""
+    """Translate the script's DDP options into keyword arguments for `ftkit.replicate`.
+
+    For example, the FP16 communication hook becomes `reduce_dtype=torch.float16`.
+    """
     handler = accelerator.ddp_handler or DistributedDataParallelKwargs()
     options = {name: value for name, value in handler.to_kwargs().items() if not name.startswith("comm_")}
     dtype = {"fp16": torch.float16, "bf16": torch.bfloat16}.get(handler.comm_hook.value)

@@ -39,7 +39,10 @@ class Processes:
         self.refresh()
 
     def distribute(self, distributed: bool) -> None:
-        """Choose whether Accelerate sees all replicas as processes (True) or only this one (False)."""
+        """Switch between acting together with the other replicas (True) and acting alone (False).
+
+        When this replica acts alone, Accelerate sees one process, and collectives do not communicate.
+        """
         self.is_distributed = distributed
         self.refresh()
 
@@ -54,7 +57,10 @@ class Processes:
             self.distribute(before)
 
     def refresh(self, rank: int | None = None) -> None:
-        """Update Accelerate's process index and count from the quorum. `rank` overrides the index."""
+        """Update Accelerate's `process_index` and `num_processes`.
+
+        Both can change when replicas fail or join. If `rank` is given, it is used as the `process_index`.
+        """
         own, size = place_of(self._manager) if self.is_distributed else (0, 1)
         for state in self._states:
             state.process_index = state.local_process_index = own if rank is None else rank
@@ -73,7 +79,10 @@ class Processes:
         )
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        """Reduce tensors over the replicas. As in Accelerate, `scale` applies to XLA only."""
+        """Reduce tensors over the replicas.
+
+        `scale` is ignored. Accelerate itself uses it only on XLA devices.
+        """
 
         def reduce_one(own: torch.Tensor) -> torch.Tensor:
             stacked = torch.stack(self._tensors(own))
@@ -129,7 +138,10 @@ class Processes:
         return [numbers.decode(part, own.device) for part in self.exchange(numbers.encode(own))]
 
     def exchange(self, payload: bytes) -> list[bytes]:
-        """Return the payloads of all replicas, one for each of the `num_processes`."""
+        """All-gather a byte string.
+
+        The result has `num_processes` entries, one from each replica.
+        """
         manager, engine = self._manager, self._engine
         if not self.is_distributed or engine.closed:
             return [payload]
@@ -142,9 +154,10 @@ class Processes:
         return parts
 
     def _exchange_in_step(self, payload: bytes) -> list[bytes]:
-        """Exchange payloads during a step. If a replica is lost, fail the step so that it is repeated.
+        """All-gather a byte string in the middle of a training step.
 
-        The step must be repeated because the training loss may depend on the missing payload.
+        If a replica dies meanwhile, the step is marked as failed and will be repeated. That is necessary
+        because the loss may depend on the missing bytes.
         """
         manager, engine = self._manager, self._engine
         size = len(engine.step_members())

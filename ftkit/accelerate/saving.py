@@ -17,7 +17,10 @@ logger = logging.getLogger(__name__)
 _PREFIX = "checkpoint_"
 
 _OF_ANY_REPLICA = ("random_states_", "scaler.pt", ".ftkit-")
-"""Prefixes of file names that can exist in a checkpoint folder before the main process has saved to it."""
+"""Prefixes of the files that do not prove that a checkpoint was saved.
+
+Such files can be in the folder before the main process has written the checkpoint.
+"""
 
 
 class Checkpoints:
@@ -41,14 +44,19 @@ class Checkpoints:
         return self._prepared.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Store the saved step and data position, to be applied once the whole checkpoint has loaded.
+        """Remember the step number and the data position from a checkpoint, without applying them yet.
 
-        If loading fails halfway, this replica keeps its old step number and is therefore healed by a peer.
+        They are applied once the whole checkpoint has loaded. If loading fails halfway, this replica keeps
+        its old step number. It then receives the training state from another replica.
         """
         self._loaded = state
 
     def check_loaded(self) -> None:
-        """After joining, raise an error if a checkpoint failed to load and no peer supplied the state."""
+        """Raise an error if training would start over because a checkpoint could not be loaded.
+
+        This is called after joining the job. There is no error if another replica has sent its training
+        state.
+        """
         self._failure.check(self._manager.current_step())
 
     def _automatic(self) -> dict[int, Path]:
@@ -77,7 +85,11 @@ class Checkpoints:
         return Path(output_dir)
 
     def load(self, read: Callable[[str | None], object], input_dir: Any) -> None:
-        """Load the given checkpoint with `read`, or else the newest older one that can be loaded."""
+        """Load the checkpoint in `input_dir` by calling `read`.
+
+        When a script resumes from a damaged checkpoint, the older checkpoints are tried, starting with the
+        newest.
+        """
         if input_dir is None:
             folders = list(self._automatic().values()) if self._project.automatic_checkpoint_naming else []
         else:
@@ -109,6 +121,9 @@ class Checkpoints:
 
 
 def _is_committed(folder: Path) -> bool:
-    """Return whether the folder holds a complete checkpoint, after finishing any interrupted file moves."""
+    """Return whether the folder holds a complete checkpoint.
+
+    A writer may have crashed while it moved its finished files into the folder. Those files are moved first.
+    """
     finish_save(folder)
     return any(not path.name.startswith(_OF_ANY_REPLICA) for path in folder.glob("*"))

@@ -21,12 +21,19 @@ _MISSING = object()
 
 
 class ChangedAttributes:
-    """Tracks changes to plain attributes of the module, its layers, callbacks, datamodule and datasets."""
+    """Finds the plain Python attributes that have changed during training, such as a loss weight.
+
+    It looks at the LightningModule, its layers, the callbacks, the datamodule and the datasets.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._initial: dict[str, tuple[int, dict[str, Any]]] = {}
-        """For each object's name: its id, and the summary of its attributes when it was first seen."""
+        """The initial attributes of each tracked object, keyed by a name for the object.
+
+        Each value is a pair of `id(object)` and the result of `_summary`. The id reveals whether the object
+        was replaced.
+        """
 
     def observe(self) -> None:
         """Record the initial attributes of the objects that have not been seen yet."""

@@ -18,7 +18,10 @@ logger = logging.getLogger(__name__)
 
 _SUFFIX = ".ftkit-partial"
 _ABANDONED_AFTER_S = 3600.0
-"""A partial file that has not changed for this long was left behind by a writer that died."""
+"""The age in seconds after which a half-written checkpoint file is deleted.
+
+The process that was writing such an old file is assumed to be dead.
+"""
 
 
 def make_atomic(checkpoint_io: Any) -> None:
@@ -71,13 +74,19 @@ def is_confirmed(manager: Manager, *, wrote: bool) -> bool:
 
 
 class UnreadableCheckpoint:
-    """The error from loading a checkpoint, which is raised only if no peer can supply the state."""
+    """Remembers that a checkpoint could not be loaded.
+
+    Another replica may still send its training state. The error is raised only if that does not happen.
+    """
 
     def __init__(self) -> None:
         self._error: Exception | None = None
 
     def defer(self, manager: Manager, path: Any, error: Exception) -> None:
-        """Keep the error until the job has been joined. In standalone mode, raise it immediately."""
+        """Log and store the error, so that `settle` can decide about it after joining the job.
+
+        In standalone mode there are no other replicas, so the error is raised immediately.
+        """
         if manager.settings.alone:
             raise error
         logger.warning(
@@ -89,7 +98,10 @@ class UnreadableCheckpoint:
         self._error = error
 
     def settle(self, *, recovered: bool) -> None:
-        """Raise the deferred error, unless this replica has received a trained state."""
+        """Raise the error that `defer` has stored, if there is one.
+
+        `recovered` means that another replica has sent its training state. The error is then dropped.
+        """
         error, self._error = self._error, None
         if error is not None and not recovered:
             raise error

@@ -21,11 +21,14 @@ class Collectives(Sections):
 
     manager: Manager | None
     _mesh: DeviceMesh | None = None
-    """The processes of this replica group, if the model is sharded."""
+    """The device mesh over which this replica shards its model, or None without sharding."""
 
     @property
     def _reachable(self) -> Manager | None:
-        """The manager, or None if the peers cannot take part in a collective at this point of the fit."""
+        """The manager if this replica can run a collective with the others right now, and otherwise None.
+
+        For example, it is None before the first step, during the sanity check, and after an interrupt.
+        """
         if self.manager is None or not self.joined or self._is_outdated:
             return None
         trainer = self.lightning_module.trainer
@@ -45,7 +48,10 @@ class Collectives(Sections):
         return reduce(manager, tensor, str(reduce_op or "sum") if trains else "mean")
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """Stack the tensors of all replicas. In evaluation, stack only this replica's: it saw all samples."""
+        """Stack the tensors of all replicas.
+
+        In evaluation, the result holds only this replica's tensor, because each replica reads all samples.
+        """
         refuse_group(group)
         own = (tensor if sync_grads else tensor.detach())[None]
         if self.manager is not None and self._in_training_step:
@@ -60,7 +66,10 @@ class Collectives(Sections):
         return torch.stack(parts)
 
     def barrier(self, name: str | None = None) -> None:
-        """Wait for the other replicas, unless the fit is not running or is inside a step."""
+        """Wait for the other replicas.
+
+        There is no wait outside a running fit, or in the middle of a training step.
+        """
         if name == "train_dataloader()" and self.manager is not None:
             self.loaders.begin_setup()
         # A joining replica sets up its loaders later than its peers, and a save has already waited.
@@ -71,7 +80,10 @@ class Collectives(Sections):
             manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return the value of the replica with rank `src`; outside the training loop, return `obj`."""
+        """Return the value that the replica with rank `src` has passed.
+
+        Outside the training loop, nothing is sent, and `obj` is returned.
+        """
         if isinstance(obj, bool) and self.joined:
             accumulates = self.lightning_module.trainer.accumulate_grad_batches > 1
             if accumulates and self._num_batches and not self._in_training_step:

@@ -93,7 +93,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     _shards = False
     """Whether a replica has several processes, over which the models are sharded."""
     _mesh: DeviceMesh | None = None
-    """The processes of this replica group, if the models are sharded."""
+    """The device mesh over which this replica shards its models, or None without sharding."""
 
     def __init__(
         self,
@@ -117,7 +117,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     @cached_property
     def _prepared(self) -> Prepared:
-        """The manager with the models, optimizers and loaders. It is created when Fabric launches."""
+        """The object that holds ftkit's manager and everything that the script has set up.
+
+        That includes the models, optimizers and loaders. The object is created when Fabric launches.
+        """
         prepared = Prepared(shards=self._shards, **self._options.manager)
         engine_of(prepared.manager).on_quorum(self._update_rank)
         engine_of(prepared.manager).on_quorum(self._check_recovery)
@@ -135,7 +138,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, int]:
-        """The arguments with which Fabric builds a DistributedSampler, for a job of the expected size."""
+        """The `num_replicas` and `rank` that Fabric passes to a DistributedSampler.
+
+        They are based on the expected number of replicas, not on how many are alive.
+        """
         rank, size = planned_place(self.manager)
         return {"num_replicas": size, "rank": rank}
 
@@ -147,7 +153,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
             self._update_rank()
 
     def setup_environment(self) -> None:
-        """Check the options and create the manager; the job is joined with the first batch."""
+        """Check the options and create the manager.
+
+        This replica does not join the job yet. It joins when the script reads the first batch.
+        """
         num_devices = len(self.parallel_devices or ()) or 1
         check_processes(self.manager, num_devices, self.num_nodes)
         if num_devices > 1:
@@ -226,14 +235,23 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return module
 
     _has_scaler = False
-    """Whether Fabric's GradScaler was replaced by one that is updated only in committed steps."""
+    """Whether ftkit has already replaced Fabric's GradScaler.
+
+    The replacement does not update the loss scale after a failed step.
+    """
 
     def setup_optimizer(self, optimizer: Any) -> Optimizer:
-        """Wrap the optimizer so that it updates only after the replicas have voted to commit the step."""
+        """Wrap the optimizer, so that a failed step does not change the weights.
+
+        The replicas vote on whether each step has succeeded. The wrapper updates the weights only if it has.
+        """
         return self._prepared.optimizer(super().setup_optimizer(optimizer))
 
     def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
-        """Set up the module, the optimizers and the scheduler, so that all of them are healed."""
+        """Set up the module, the optimizers and the scheduler.
+
+        A replica that joins receives the state of all of these from a running replica.
+        """
         if scheduler is not None:
             self._prepared.schedule(scheduler)
         return super().setup_module_and_optimizers(module, optimizers, scheduler)
@@ -243,7 +261,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return self._prepared.loader(super().process_dataloader(dataloader))
 
     def no_backward_sync(self, module: Any, enabled: bool) -> AbstractContextManager[None]:
-        """Return a context that accumulates gradients locally, for Fabric's `_backward_sync_control`."""
+        """Return a context in which gradients are not averaged across replicas, if `enabled` is True.
+
+        Fabric calls this method to implement `fabric.no_backward_sync`.
+        """
         return self._prepared.no_sync(module) if enabled else nullcontext()
 
     # -- collectives -------------------------------------------------------------------------------------
@@ -258,7 +279,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return reduced
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """Stack the tensors of all replicas. In evaluation, stack only this replica's: it saw all samples."""
+        """Stack the tensors of all replicas.
+
+        In evaluation, the result holds only this replica's tensor, because each replica reads all samples.
+        """
         refuse_group(group)
         own = (tensor if sync_grads else tensor.detach())[None]
         if not self._prepared.is_training():
@@ -274,14 +298,20 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         return bool(self.manager.quorum_id) and not engine_of(self.manager).closed
 
     def barrier(self, name: str | None = None) -> None:
-        """Wait for the other replicas, unless the job has not been joined yet or a step is running."""
+        """Wait for the other replicas.
+
+        There is no wait before this replica has joined the job, or in the middle of a training step.
+        """
         engine = engine_of(self.manager)
         if self._is_in_job and not engine.step.started:
             self.manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
             self._update_rank()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Return the value of the replica with rank `src`; before the job is joined, return `obj`."""
+        """Return the value that the replica with rank `src` has passed.
+
+        Before this replica has joined the job, nothing is sent, and `obj` is returned.
+        """
         if not self._is_in_job:
             logger.warning(
                 "fabric.broadcast() has no peers outside the training loop and returns its argument"
@@ -300,7 +330,10 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         storage_options: Any = None,
         filter: dict[str, Callable[[str, Any], bool]] | None = None,
     ) -> None:
-        """Write a checkpoint on one replica, including the position in the job and in the data."""
+        """Write a checkpoint. All replicas call this method, but normally only one writes.
+
+        ftkit adds the step number and the read position of the loaders to the checkpoint.
+        """
         self.global_rank = place_to_save(self.manager)
         state = self._convert_stateful_objects_in_state(state, filter=filter or {})
         state["ftkit"] = self._prepared.state_dict()
@@ -350,10 +383,10 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         self._parts: dict[int, tuple[Callable[[], torch.Tensor | None], torch.Tensor]] = {}
-        """Maps `id(parameter)` of each unsharded parameter to a pair.
+        """Finds the sharded parameter that has replaced an original parameter.
 
-        The pair holds a weak reference to the unsharded parameter, and the sharded parameter that replaces
-        it.
+        The key is `id(original)`. The value is a weak reference to the original, and the sharded parameter.
+        The reference is needed because Python can reuse an id.
         """
         self._optimizers: list[torch.optim.Optimizer] = []
 
@@ -380,7 +413,11 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         return super().setup_optimizer(optimizer)
 
     def _take_parts(self, optimizer: torch.optim.Optimizer) -> None:
-        """Replace an optimizer's parameters with the new ones that sharding has created."""
+        """Make an optimizer use the sharded parameters.
+
+        Sharding creates new parameter objects. An optimizer that was created earlier still holds the old
+        ones.
+        """
         state = optimizer.state_dict()
         for group in optimizer.param_groups:
             group["params"] = [self._part_of(parameter) for parameter in group["params"]]
@@ -395,7 +432,11 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         return clip_grad_norm_(self.manager, *args, **options)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Broadcast a number from rank `src`. Broadcast any other type from the first rank of this group."""
+        """Broadcast a value.
+
+        A number is sent from rank `src` to all replicas. Any other value is sent only within this replica,
+        from its first process.
+        """
         told = tell(self.manager, obj, src) if self._is_in_job else None
         self._update_rank()
         return tell_first(obj) if told is None else told

@@ -48,15 +48,24 @@ class TrainingLoaders:
         self._sources: list[Any] = []
         """The loaders as the script has given them."""
         self._remaining: dict[int, int | None] = {}
-        """For each loader, the number of batches left in the epoch, or None if unknown."""
+        """How many batches each loader has left in this epoch, keyed by the loader's index.
+
+        The batch that was just yielded is not counted. The value is None if the number is unknown.
+        """
         self._planned: list[float] = []
-        """For each loader, the number of batches in an epoch with the expected number of replicas."""
+        """The length of each loader in batches, assuming the expected number of replicas.
+
+        A loader without a length has the value infinity.
+        """
         self._next = 0
         self.resumed: Sequence[Any] = ()
-        """The positions of the loaders in the checkpoint from which the fit resumes."""
+        """The saved read position of each loader, if the fit resumes from a checkpoint."""
 
     def begin_setup(self) -> None:
-        """Restart the loader count, because Lightning is about to pass every training loader to `process`."""
+        """Prepare for Lightning to set up the training loaders.
+
+        Lightning passes the loaders to `process` one by one. The next loader will count as the first.
+        """
         self._next = 0
 
     def process(self, loader: Any) -> Batches:
@@ -158,7 +167,10 @@ class TrainingLoaders:
         return int(self._trainer.current_epoch)
 
     def _follow(self, number: int, remaining: int | None) -> None:
-        """Update Lightning's epoch length after loader `number` has yielded a batch."""
+        """Tell Lightning how long the current epoch is, after loader `number` has yielded a batch.
+
+        The length changes when replicas fail or join, because the remaining batches are split among them.
+        """
         self._remaining[number] = remaining
         if self._trainer.fit_loop._combined_loader._mode == "min_size":
             if number == len(self._batches) - 1:
@@ -178,7 +190,7 @@ class TrainingLoaders:
 
     @property
     def batches(self) -> Sequence[Batches]:
-        """The proxies that Lightning iterates over in place of the training loaders."""
+        """ftkit's wrappers around the training loaders. Lightning reads its batches from these wrappers."""
         return self._batches
 
     def state_dict(self) -> list[Any]:
@@ -186,7 +198,10 @@ class TrainingLoaders:
         return [batches.state_dict() for batches in self._batches]
 
     def release(self) -> None:
-        """Put the script's loaders back into a CombinedLoader that the script may use in another fit."""
+        """Replace ftkit's wrappers in Lightning's `CombinedLoader` with the script's original loaders.
+
+        The script may use the same `CombinedLoader` in another fit.
+        """
         combined = self._trainer.fit_loop._combined_loader
         if combined is not None and len(combined.flattened) == len(self._sources):
             combined.flattened = list(self._sources)

@@ -21,18 +21,28 @@ from ftkit.lightning.metrics import MetricsBefore
 from ftkit.manager import engine_of
 
 _IS_DIVIDED = "_ftkit_is_divided"
-"""The attribute of a metric that tells whether its last update saw only this replica's samples."""
+"""The name of a flag that ftkit sets on a metric.
+
+The flag is True if the last update used training batches, which are split across replicas. Only then is the
+metric combined across replicas.
+"""
 
 
 class _Job:
-    """Connects torchmetrics to the replicas of the Fabric strategy that this process created last."""
+    """Lets torchmetrics communicate with the other replicas.
+
+    A process may create several Fabric strategies. Only the newest one is used.
+    """
 
     latest: weakref.ref[_Job] | None = None
 
     def __init__(self, prepared: Prepared) -> None:
         self._prepared = prepared
         self._before: dict[int, MetricsBefore] = {}
-        """Maps the id of each metric that was updated in the current step to its totals before the step."""
+        """Snapshots of the metrics that the current step has updated, keyed by `id(metric)`.
+
+        Each snapshot holds the totals from before the step. They are restored if the step fails.
+        """
 
     @classmethod
     def running(cls) -> _Job | None:
@@ -50,7 +60,10 @@ class _Job:
             vars(metric)[_IS_DIVIDED] = is_divided
 
     def begin_step(self, repeats: bool) -> None:
-        """If a failed step is being repeated, undo its metric updates. Then discard the metric snapshots."""
+        """Start a step with no metric snapshots.
+
+        If `repeats` is True, the previous step has failed. Its metric updates are undone first.
+        """
         if repeats:
             for before in [*self._before.values()]:
                 before.restore()
@@ -63,7 +76,10 @@ class _Job:
 
 
 def connect_metrics(prepared: Prepared) -> None:
-    """Let metrics that are updated in a training loop cover all replicas, unless the models are sharded."""
+    """Make torchmetrics combine the training samples of all replicas.
+
+    Nothing happens if the models are sharded, or if torchmetrics is not installed.
+    """
     if prepared.manager.settings.group_world_size == 1 and importlib.util.find_spec("torchmetrics"):
         job = _Job(prepared)
         prepared.on_batch, _Job.latest = job.begin_step, weakref.ref(job)

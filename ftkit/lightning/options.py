@@ -26,7 +26,7 @@ _FINDERS = ("BatchSizeFinder", "LearningRateFinder")
 
 
 class Options:
-    """The keyword arguments of an `FtkitStrategy`, sorted by the object that takes them.
+    """Splits the keyword arguments of `FtkitStrategy` into DDP options and `ftkit.Manager` options.
 
     Raises:
         ConfigError: an argument of `DDPStrategy` cannot be supported.
@@ -136,6 +136,9 @@ def _checks_time_per_batch(callback: Any) -> bool:
 
 
 def refuse_group(group: Any) -> None:
-    """Refuse the `group` argument of a collective, unless it stands for all processes."""
+    """Raise a `ConfigError` if a collective is called for a custom process group.
+
+    Only `None` and the default group are accepted.
+    """
     if group is not None and group is not torch.distributed.group.WORLD:
         raise ConfigError("FtkitStrategy does not support `group`: collectives span all current replicas")

@@ -24,11 +24,17 @@ fits: list[Any] = []
 
 _NAME = "lightning"
 _MOST_BYTES = 100_000
-"""The size limit for published fit results, which are stored in each replica's record in etcd."""
+"""The maximum size of the encoded results of earlier fits.
+
+Each replica stores these results in etcd for the others to read. Larger results are not stored.
+"""
 
 
 def ended() -> dict[str, str]:
-    """Return the results of the finished fits, encoded as user data for the peers."""
+    """Encode the results of the fits that this process has finished, for the manager's `user_data`.
+
+    A restarted replica reads these results instead of running those fits again.
+    """
     file = io.BytesIO()
     torch.save(fits, file)
     text = b85encode(zlib.compress(file.getvalue())).decode()
@@ -48,9 +54,10 @@ class Launcher:
         self._load, self._stop = load, stop
 
     def launch(self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
-        """Call `function`. If the call is a fit that the peers have finished, load the peers' results.
+        """Call `function`, which runs a Trainer method such as `fit`.
 
-        The fit itself is then skipped.
+        After a restart, the other replicas may already have finished this fit. The fit is then skipped, and
+        their results are loaded.
         """
         try:
             return function(*args, **kwargs)

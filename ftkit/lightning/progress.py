@@ -21,7 +21,10 @@ def save_progress(trainer: Any) -> dict[str, Any]:
 
 
 def end_epoch(state: dict[str, Any]) -> None:
-    """Advance a saved fit loop state to the next epoch if the last batch of its epoch has completed."""
+    """Move a saved state of the fit loop to the start of the next epoch.
+
+    The state is changed in place. Nothing happens unless the last batch of the epoch has completed.
+    """
     batches, epochs = state["epoch_loop.batch_progress"], state["epoch_progress"]
     if batches["is_last_batch"] and batches["current"]["completed"] == batches["current"]["ready"]:
         batches["is_last_batch"] = False
@@ -49,8 +52,8 @@ def load_progress(trainer: Any, state: dict[str, Any]) -> None:
 def pack_scores(state: Any) -> Any:
     """Replace the scalar tensors in a nested state with plain numbers.
 
-    Healing receives tensors in place, so the sender and the receiver must hold the same set of tensors. That
-    is not true of scores, such as those of the best checkpoints.
+    A replica that joins receives each tensor into a tensor that it already has. But a new replica has no
+    tensors for scores yet, such as the scores of the best checkpoints.
     """
     if isinstance(state, torch.Tensor) and state.dim() == 0:
         return {"score": state.item(), "dtype": str(state.dtype).removeprefix("torch.")}
@@ -69,7 +72,10 @@ def unpack_scores(state: Any) -> Any:
 
 
 def count_batches(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
-    """Add to the numbers of batches that have begun and ended; negative numbers take batches back."""
+    """Adjust Lightning's counters of started and finished batches by `begun` and `ended`.
+
+    Negative values remove the batches of a failed step from the counters.
+    """
     progress = trainer.fit_loop.epoch_loop.batch_progress
     for counts in (progress.total, progress.current):
         counts.ready += begun

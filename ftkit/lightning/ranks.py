@@ -26,7 +26,10 @@ else:
 
 
 class RanksOfGroup(Base):  # type: ignore[misc]  # see above
-    """A mixin for the sharded Trainer and Fabric strategies, in which a replica has several processes."""
+    """The methods that a strategy needs when one replica consists of several processes.
+
+    The sharded strategies for the Trainer and for Fabric both inherit from this class.
+    """
 
     def setup_environment(self) -> None:
         """Initialize the process group of this replica group, and then create the manager."""
@@ -83,7 +86,10 @@ def load_whole_model(module: nn.Module, state: Mapping[str, Any], strict: bool =
 
 
 def whole_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Gather an optimizer's full state as `whole_model` does; `load_optimizer_state` shards it again."""
+    """Gather an optimizer's sharded state into full tensors on the first process of this replica.
+
+    All processes of the replica must call this. `load_optimizer_state` shards the state again.
+    """
     state = optimizer.state_dict()
     parts = {i: {name: _whole(value) for name, value in part.items()} for i, part in state["state"].items()}
     return {**state, "state": parts}

@@ -55,9 +55,10 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
         return model
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Average BatchNorm's statistics first, because the buffers of a sharded model are not broadcast.
+        """Run a validation step, after averaging BatchNorm's running statistics across the replicas.
 
-        Otherwise the groups would get different results, and might change their learning rates differently.
+        The buffers of a sharded model are not broadcast, so they differ between replicas. Without averaging,
+        the replicas would get different validation results. They might then choose different learning rates.
         """
         manager = self._reachable
         if manager is not None and self._averaged_at != manager.current_step():

@@ -26,11 +26,17 @@ These keys are left out when the entries that checkpoint hooks have added are se
 """
 
 _UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
-"""Attributes that ModelCheckpoint does not save. Without them a joining replica would write an extra file."""
+"""Attributes of `ModelCheckpoint` that its `state_dict` leaves out.
+
+They are sent to a replica that joins. Otherwise that replica would write an extra checkpoint.
+"""
 
 
 def save_place(trainer: Any) -> dict[str, Any]:
-    """Return the position in the loops, the state of the callbacks and the logged metrics."""
+    """Return how far the Trainer has got.
+
+    The result holds the loop counters, the state of the callbacks and the logged metrics.
+    """
     states = {c.state_key: progress.pack_scores(c.state_dict()) for c in trainer.callbacks}
     last = {c.state_key: {k: v for k, v in vars(c).items() if k in _UNSAVED} for c in trainer.callbacks}
     return {
@@ -72,7 +78,10 @@ class SharedState:
         self._trainer = strategy.lightning_module.trainer
         self.attributes = ChangedAttributes(self._trainer)
         self._received: Any = None
-        """A copy of the peer's state, which is kept until this replica draws its next batch."""
+        """A copy of the training state that another replica has sent, or None.
+
+        The copy is loaded again after the epoch start hooks. It is dropped when the next batch is read.
+        """
         self.is_behind = False
         """Whether a peer's state arrived while Lightning's epoch loop was running.
 
@@ -110,7 +119,11 @@ class SharedState:
         }
 
     def load(self, state: Any) -> None:
-        """Load a peer's state. If epoch start hooks may still run, keep a copy to load again after them."""
+        """Load the training state that another replica has sent.
+
+        If that replica is in the middle of an epoch, a copy is kept. The epoch start hooks may change the
+        state here, so the copy is loaded again after them.
+        """
         self._strategy.round.note_heal()
         self.was_healed, self.is_behind = True, self._in_loop and state["in_epoch"]
         self._received = _host_copy(state) if state["in_epoch"] else None
@@ -119,7 +132,11 @@ class SharedState:
             self._load_trainer(state, final=not state["in_epoch"])
 
     def enter_epoch(self) -> None:
-        """Begin the peers' epoch on a replica that has just joined, before Lightning's epoch loop starts."""
+        """Catch up with the epoch that the other replicas are in.
+
+        This is called after joining, before Lightning's epoch loop starts. It runs the epoch start hooks, and
+        then loads the received state again.
+        """
         loop, self._in_loop = self._trainer.fit_loop, True
         if self._received is not None and not loop.done:
             self._repeat_epoch_start()
@@ -127,7 +144,10 @@ class SharedState:
             loop._restart_stage = "restarted_mid_epoch"  # Lightning then skips the epoch's start hooks
 
     def follow(self) -> None:
-        """At the start of a step, move the fit loop to the peers' position if a peer's state has arrived."""
+        """Move Lightning's loop counters to the epoch and batch that the other replicas have reached.
+
+        This is called at the start of a step. Nothing happens unless another replica has just sent its state.
+        """
         state, trainer = self._received, self._trainer
         if state is None:
             return
@@ -157,10 +177,10 @@ class SharedState:
         self._load_trainer(self._received, final=True)
 
     def _load_tensors(self, state: Any, *, final: bool) -> None:
-        """Load the model and the optimizers.
+        """Load the model and the optimizers from another replica's state.
 
-        Optimizer types that differ from the peers' are an error only if `final` is set, because until then a
-        hook may still replace an optimizer.
+        The two replicas may have optimizers of different types, because a hook can replace an optimizer.
+        `final` means that this state will not be loaded again. Only then is a difference an error.
         """
         strategy = self._strategy
         strategy.lightning_module.load_state_dict(state["model"])
@@ -223,7 +243,10 @@ def _fixed_structure(trainer: Any) -> Iterator[None]:
 
 
 def _host_copy(state: Any) -> Any:
-    """Return a deep copy of a state, with its tensors in host memory; shards stay on their device."""
+    """Return a deep copy of a state, with the tensors moved to the CPU.
+
+    Sharded tensors (`DTensor`) are copied on their own device.
+    """
     copies: dict[int, Any] = {}
     for tensor in tree_leaves(state):
         if isinstance(tensor, DTensor):
@@ -234,7 +257,11 @@ def _host_copy(state: Any) -> Any:
 
 
 def _lottery_tickets(trainer: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield (initial weight, live parameter) for each weight that `ModelPruning` has saved for resetting."""
+    """Yield a pair for each weight that Lightning's `ModelPruning` callback can reset.
+
+    The callback saves the initial weights, so that it can restore them after pruning. Each pair holds the
+    saved weight and the model's current parameter.
+    """
     for callback in trainer.callbacks:
         for layer in (getattr(callback, "_original_layers", None) or {}).values():
             for index, name in layer["names"]:
@@ -255,7 +282,11 @@ _reported: set[str] = set()
 
 
 def _sendable(parts: Mapping[str, Any], what: str) -> dict[str, Any]:
-    """Return the parts that can be sent, and warn once about each of the others."""
+    """Return the entries of `parts` that can be sent to another replica.
+
+    An entry can be sent if it holds only tensors, numbers, strings and containers of those. Each other entry
+    causes one warning.
+    """
     found = {name: part for name, part in parts.items() if can_be_sent(part)}
     for name in parts.keys() - found.keys() - _reported:
         _reported.add(name)

@@ -34,7 +34,10 @@ else:
 
 
 class _NotCommitted(BaseException):
-    """Ends an optimizer step before it changes anything. A script's `except Exception` does not catch it."""
+    """Raised to leave an optimizer step that the replicas have not agreed to apply.
+
+    It derives from `BaseException`, so that an `except Exception` in the script does not catch it.
+    """
 
 
 class Steps(Base):  # type: ignore[misc]  # see above
@@ -54,23 +57,32 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._torchmetrics: list[Any] | None = None
         self._metrics_before: MetricsBefore | None = None
         self._substitute: tuple[Any, ...] | None = None
-        """The arguments that replace Lightning's in `training_step`, for the rest of the batch."""
-        self._stepped: list[int] = []
-        """The number of batches that each optimizer step of the current `training_step` has used.
+        """Replacement arguments for `training_step`, or None.
 
-        Used only with manual optimization.
+        A repeated step reads a new batch, but Lightning still passes the old one. These arguments are used
+        until Lightning starts its next batch.
+        """
+        self._stepped: list[int] = []
+        """One entry for each `optimizer.step()` in the current call of `training_step`.
+
+        The entry is the number of batches whose gradients that update has used. The list is used only with
+        manual optimization.
         """
         self._spans_epochs = False
         """With manual optimization: whether the current step includes gradients from an earlier epoch."""
         self._failed: list[ScheduleBefore] = []
         """Snapshots of the LR schedulers, taken when a failed optimizer step could not be repeated.
 
-        Used only with manual optimization.
+        The script still calls `scheduler.step()` afterwards. Restoring a snapshot undoes that call. The list
+        is used only with manual optimization.
         """
 
     @property
     def states(self) -> list[Optimizer]:
-        """The wrappers that save and load the optimizers; a hook may replace an optimizer during a fit."""
+        """ftkit's wrapper for each optimizer, used to save and load the optimizer's state.
+
+        A hook may replace an optimizer during a fit, so the list is checked on every access.
+        """
         assert self.manager is not None, "a fit is running"
         known = {id(wrapper.optimizer): wrapper for wrapper in self._wrappers}
         if [*known] != [id(optimizer) for optimizer in self.optimizers]:
@@ -81,7 +93,11 @@ class Steps(Base):  # type: ignore[misc]  # see above
         return self._wrappers
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Prepare for a batch. With automatic optimization, defer gradient averaging to `optimizer_step`."""
+        """Prepare for a batch.
+
+        With automatic optimization, gradients only accumulate locally at first. `optimizer_step` turns the
+        averaging across replicas back on.
+        """
         super().on_train_batch_start(batch, batch_idx)
         self._accumulates = self.lightning_module.automatic_optimization
         self._substitute = None
@@ -98,7 +114,10 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._num_batches += 1
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the module's `training_step`, with a batch that was drawn again if the step is repeated."""
+        """Run the module's `training_step`.
+
+        When a failed step is repeated, a newly read batch replaces the one that Lightning passes.
+        """
         args = self._substitute or args
         self._in_training_step = True
         try:
@@ -122,7 +141,11 @@ class Steps(Base):  # type: ignore[misc]  # see above
     def optimizer_step(
         self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
-        """Hold the commit vote between backward and the update, and repeat the step until it is committed."""
+        """Run an optimizer step that all replicas agree on.
+
+        After the backward pass, the replicas vote on whether the step has succeeded. The weights are updated
+        only if it has. Otherwise the step is repeated.
+        """
         update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
         automatic = self.lightning_module.automatic_optimization
         while True:
@@ -181,7 +204,10 @@ class Steps(Base):  # type: ignore[misc]  # see above
     # -- repeating a step ------------------------------------------------------------------------------
 
     def _begin_again(self) -> None:
-        """Subtract the failed step from Lightning's counters, and restart it with the current replicas."""
+        """Start a failed step again with the replicas that are now available.
+
+        Lightning's counters and the metrics are first reset to their values from before the step.
+        """
         assert self.manager is not None, "a step was voted on"
         trainer = self.lightning_module.trainer
         count_batches(trainer, begun=-self._num_batches, ended=1 - self._num_batches)
@@ -205,7 +231,10 @@ class Steps(Base):  # type: ignore[misc]  # see above
         return arguments
 
     def _repeat_accumulation(self, optimizer: Any, closure: Callable[[], Any]) -> None:
-        """Rerun all batches of a failed step except the last, which Lightning's `closure` will run."""
+        """Repeat the gradient accumulation of a failed step.
+
+        All batches except the last are run here. Lightning's `closure` runs the last batch afterwards.
+        """
         trainer = self.lightning_module.trainer
         loop = trainer.fit_loop.epoch_loop
         self._begin_again()
@@ -221,7 +250,11 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._substitute = tuple(arguments.values())
 
     def _run_manually(self, args: tuple[Any, ...]) -> Any:
-        """Run a manual `training_step`. If one of its optimizer steps fails, repeat all of them."""
+        """Run `training_step` for a module that uses manual optimization.
+
+        Such a method may call `optimizer.step()` several times. If one call fails, the earlier updates are
+        undone, and the method runs again.
+        """
         module = self.lightning_module
         trainer, owed = module.trainer, 0
         while True:
@@ -247,7 +280,10 @@ class Steps(Base):  # type: ignore[misc]  # see above
             args, owed = tuple(self._draw().values()), owed - 1
 
     def _updated_parts(self) -> list[Any]:
-        """Return the objects whose state changes with the updates of a batch."""
+        """Return the objects that must be restored to undo a batch.
+
+        These are the model, the optimizers, the schedulers, the precision plugin and the loaders.
+        """
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         trained = [self.lightning_module, *self.optimizers, *schedulers, self.precision_plugin]
         return [*trained, *self.loaders.batches]

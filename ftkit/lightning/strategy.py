@@ -84,7 +84,10 @@ class ReplicaStrategy(Steps, Collectives):
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, int]:
-        """The arguments for a DistributedSampler in a job of the expected size."""
+        """The `num_replicas` and `rank` for a DistributedSampler.
+
+        They are based on the expected number of replicas, not on how many are alive.
+        """
         rank, size = (0, 1) if self.manager is None else planned_place(self.manager)
         return {"num_replicas": size, "rank": rank}
 
@@ -94,7 +97,11 @@ class ReplicaStrategy(Steps, Collectives):
 
     @property
     def _is_outdated(self) -> bool:
-        """Whether this replica has fallen behind its peers, so that its loop position is out of date."""
+        """Whether the other replicas have trained on without this one.
+
+        Lightning's loop may then be at an old epoch or batch. Such a replica must not write logs or
+        checkpoints.
+        """
         return self.manager is not None and (self._shared.is_behind or engine_of(self.manager).is_left_out())
 
     # -- one fit -------------------------------------------------------------------------------------
@@ -198,7 +205,10 @@ class ReplicaStrategy(Steps, Collectives):
         return batches
 
     def on_train_start(self) -> None:
-        """Join the job before the first epoch, so that a returning replica starts in its peers' epoch."""
+        """Join the job before the first epoch begins.
+
+        A restarted replica thereby learns which epoch the others are in, and starts there.
+        """
         super().on_train_start()
         if callable(self._on_sigterm):  # Lightning's handler would stop training without telling the peers
             signal.signal(signal.SIGTERM, self._on_sigterm)
@@ -209,13 +219,20 @@ class ReplicaStrategy(Steps, Collectives):
             self._shared.enter_epoch()
 
     def _follow(self) -> None:
-        """Apply any state received from a peer, and update the rank. Called for each training batch."""
+        """Bring this replica up to date before a training batch.
+
+        If another replica has sent its state, that state is applied. The rank is updated too, because
+        replicas may have failed or joined.
+        """
         self.joined = True
         self._shared.follow()
         self._update_rank()
 
     def on_train_end(self) -> None:
-        """Wait for the replica that writes checkpoints, because its peers may load the best one next."""
+        """Wait until the replica that writes checkpoints has finished.
+
+        The script may load the best checkpoint right after the fit, so the file must be complete.
+        """
         super().on_train_end()
         if self._reachable is not None:
             self._reachable.average_metrics({"written": 1.0})
@@ -250,7 +267,10 @@ class ReplicaStrategy(Steps, Collectives):
     # -- checkpoints -----------------------------------------------------------------------------------
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """Write a checkpoint on one replica, including the position in the job and in the data."""
+        """Write a checkpoint. All replicas call this method, but normally only one writes.
+
+        ftkit adds the step number and the read position of the loaders to the checkpoint.
+        """
         if self.manager is not None:
             if self._reachable is not None or self._is_outdated:
                 self._update_rank()  # the writer may have died
@@ -265,7 +285,10 @@ class ReplicaStrategy(Steps, Collectives):
                 super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def _restore(self, restore: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Resume from the checkpoint at `path`. If it cannot be loaded, rely on the peers instead."""
+        """Resume from the checkpoint at `path`.
+
+        If loading fails, the error is kept for later. Another replica may still send its training state.
+        """
         assert self.manager is not None, "a fit is running"
         connector = self._trainer._checkpoint_connector
         try:

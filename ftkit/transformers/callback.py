@@ -27,7 +27,10 @@ from ftkit.transformers.run import WRAPPED, Run
 logger = logging.getLogger(__name__)
 
 _SECTIONS = {"evaluate": "evaluation", "predict": "evaluation", "_save_checkpoint": "saving"}
-"""Maps each slow Trainer method to the `Manager.section` in which it runs, so it is not taken for a hang."""
+"""The slow Trainer methods, each with the name of the `Manager.section` in which it runs.
+
+The section tells ftkit that the process is busy, so that the long pause is not mistaken for a hang.
+"""
 
 
 class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types that mypy could follow
@@ -109,7 +112,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().begin_training()
 
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Check that all replicas have committed the update."""
+        """Check that the replicas have agreed to apply this step, before the weights change."""
         self._running().check_committed()
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -125,7 +128,10 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().begin_epoch()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Skip end-of-epoch logging, evaluation and saving if the peers are already in a later epoch."""
+        """Skip the logging, evaluation and saving at the end of an outdated epoch.
+
+        An epoch is outdated if the other replicas are already in a later one.
+        """
         self._running().end_epoch(control)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -133,7 +139,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().find_best_checkpoint()
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Agree on the replica that writes the final model."""
+        """Decide together with the other replicas which one saves the final model."""
         self._running().end_training()
 
 

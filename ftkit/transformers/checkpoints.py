@@ -35,7 +35,11 @@ def is_finished(folder: Path) -> bool:
 
 
 def _backup_of(folder: Path) -> Path:
-    """Return where a finished checkpoint is kept while the same step is saved again."""
+    """Return the path of the backup for a checkpoint folder.
+
+    The Trainer may save the same step twice. The first checkpoint is kept at this path until the second is
+    complete.
+    """
     return folder.with_name(f".previous-{folder.name}")
 
 
@@ -65,7 +69,10 @@ def write(trainer: Any, save: Callable[[], None], position: dict[str, Any]) -> N
 
 
 def _rotate(newest: Path, limit: int, best: str | None) -> None:
-    """Keep `limit` finished checkpoints, which always include the newest one and the best one."""
+    """Delete old and unfinished checkpoints, so that at most `limit` remain.
+
+    The newest and the best checkpoint are always kept, even if `limit` is 1.
+    """
     kept = {newest} if best is None else {newest, Path(best)}
     folders = numbered(newest.parent, _PREFIX).values()
     # The Trainer also goes by age, so that the checkpoints of an earlier, longer run are deleted first.
@@ -109,6 +116,9 @@ def candidates(given: Any, output_dir: str) -> list[Path]:
 
 
 def read_position(folder: Path) -> dict[str, Any] | None:
-    """Return the position that `write` has stored, or None for a checkpoint written without ftkit."""
+    """Read the step number and the data position that ftkit has stored in a checkpoint.
+
+    Return None if the checkpoint was written without ftkit.
+    """
     path = folder / _POSITION
     return json.loads(path.read_text(encoding="utf-8")) if path.exists() else None

@@ -43,7 +43,10 @@ def routed(trainer: Any, processes: Processes) -> Iterator[None]:
 
 
 def _gather_logs(processes: Processes, objects: Any) -> Any:
-    """Gather a list in which objects without a JSON form, such as logged images, become None."""
+    """Gather a list from all replicas, for logging.
+
+    The list is sent as JSON. An item that JSON cannot represent, such as an image, is replaced by None.
+    """
     if not processes.is_distributed:
         return objects
     return processes.gather_object(json.loads(json.dumps(list(objects), default=lambda _: None)))

@@ -15,7 +15,11 @@ from transformers import TrainingArguments
 from ftkit.errors import ConfigError
 
 _GIVEN = "_ftkit_generation_batch_size"
-"""The attribute of a config that holds the script's own `generation_batch_size`, which may be None."""
+"""The name of an attribute that ftkit adds to a TRL config.
+
+The attribute holds `generation_batch_size` as the script passed it, before TRL computes a default. The value
+may be None.
+"""
 
 _post_init = TrainingArguments.__post_init__
 

@@ -52,20 +52,31 @@ class PromptBatches:
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
         self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
         self._committed = {"epoch": 0, "first": 0, "count": 0}
-        """The data position after the last committed step.
+        """Where reading stood after the last successful step. A failed step returns to this position.
 
-        It consists of the epoch, the index of rank 0's batch of prompts, and the count of micro-batches.
+        `epoch` is the epoch number. `first` is the index of the batch of prompts that rank 0 reads. `count`
+        is the number of micro-batches so far.
         """
         self._position = dict(self._committed)
         self._reader: Iterator[Any] = iter(())
         self._reader_epoch, self._num_read = -1, 0
         self._read: dict[tuple[int, int], Any] = {}
-        """The batches, by epoch and index, that a repeated step may need again."""
+        """A cache of the batches that were read from the loader, keyed by epoch and index.
+
+        A step that fails is repeated, and takes its batches from this cache again.
+        """
         self._is_seeded = False
         self._completions: list[bytes] = []
-        """The encoded completions of each rank, if the next step trains on them too."""
+        """The completions that each rank has generated, serialized as bytes.
+
+        TRL may train on the same completions for several steps. The list is empty if the next step does not
+        reuse them.
+        """
         self._new_completions: list[bytes] | None = None
-        """The encoded completions of each rank that were generated in the current step, or None."""
+        """The serialized completions that each rank has generated in the current step, or None.
+
+        They replace `_completions` if the step succeeds.
+        """
         self._must_restore = self._has_generated = False
         manager.register_state_dict_fn("data", self._load_live_state, self._live_state)
         manager.on_vote(self._share_completions)
@@ -74,7 +85,7 @@ class PromptBatches:
         self._engine.on_quorum(self._begin_quorum)
 
     def __len__(self) -> int:
-        """Return the micro-batches of an epoch with the planned number of replicas."""
+        """Return the number of micro-batches in an epoch, assuming the expected number of replicas."""
         replicas = self._manager.planned_replicas()
         return len(self._loader) // self._repeats // replicas * self._repeats
 
@@ -128,7 +139,11 @@ class PromptBatches:
         return (epoch, index) >= (self._committed["epoch"], self._committed["first"])
 
     def _begin_quorum(self) -> None:
-        """Prepare for a step in which the ranks may have changed."""
+        """Prepare for a step after replicas may have joined or left.
+
+        The trainer's completions are reloaded before the next batch. On the first call, each rank other than
+        0 also gets its own random seed.
+        """
         self._must_restore = True
         members = self._engine.step_members()
         rank = members.index(self._manager.replica_id)

@@ -23,11 +23,17 @@ from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
 
 _STEPS_AT_END_OF_DATA = Version(transformers.__version__) >= Version("5.27.1")
-"""Whether this transformers version runs an optimizer step when the loader ends earlier than expected."""
+"""Whether the installed Trainer still updates the weights when the loader runs out of batches early.
+
+It does so from transformers 5.27.1 on.
+"""
 
 
 class EpochLoader(LoaderProxy):
-    """The loader that the Trainer sees. It yields this replica's batches and proxies the real loader."""
+    """The training loader that ftkit gives to the Trainer.
+
+    It wraps the real loader and yields only the batches that belong to this replica.
+    """
 
     def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
         self._manager, self._trainer, self._processes = manager, trainer, processes
@@ -51,12 +57,15 @@ class EpochLoader(LoaderProxy):
 
     @property
     def total_batch_size(self) -> int:
-        """The per-replica batch size summed over the planned number of replicas."""
+        """The batch size of all replicas together, assuming the expected number of replicas."""
         replicas = 1 if self._trainer.accelerator.split_batches else self._manager.planned_replicas()
         return int(self._trainer._train_batch_size * replicas)
 
     def set_epoch(self, epoch: int) -> None:
-        """Do nothing, because the sampler and the dataset follow the job's epoch, not the Trainer's."""
+        """Ignore the Trainer's epoch number.
+
+        ftkit counts the passes over the data itself, and gives that count to the sampler and the dataset.
+        """
 
     def _follow(self, remaining: int | None) -> None:
         self._is_at_end = remaining == 0
@@ -89,7 +98,10 @@ class EpochLoader(LoaderProxy):
 
     @property
     def stream_has_ended(self) -> bool:
-        """Whether a dataset without a length has yielded its last batch, which ends the Trainer's epoch."""
+        """Whether a dataset without `__len__` has just yielded its last batch.
+
+        The Trainer's epoch ends at that point.
+        """
         return self._num_batches is None and self._is_at_end
 
     def begin_step(self) -> None:

@@ -30,7 +30,10 @@ logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
 
 _SAVE_ATTEMPTS = 3
-"""How often saving a checkpoint is attempted if the replica that writes it keeps being lost."""
+"""The maximum number of attempts to save one checkpoint.
+
+A new attempt is made when the replica that was writing has died.
+"""
 
 
 class Run:
@@ -46,13 +49,16 @@ class Run:
         self._processes = Processes(manager, trainer.accelerator.state, distributed=False)
         self._failure = LoadFailure()
         self._position: dict[str, Any] | None = None
-        """The position of the job in the checkpoint that is being resumed."""
+        """The step number and the data position from the checkpoint that is being resumed, or None."""
         self._resumes_data = not trainer.args.ignore_data_skip
         self._has_loader = self._has_begun = self._has_warned = False
         self._epoch: int | None = None
         """The epoch of the Trainer's loop, or None before the first step of that loop."""
         self._repeated_inputs: Any = None
-        """The last batch of a repeated step, until its tokens are counted."""
+        """The last batch of a step that had to be repeated.
+
+        The Trainer still holds the batch of the failed attempt. `track_tokens` counts this batch instead.
+        """
 
     # -- before training ---------------------------------------------------------------------------------
 
@@ -77,7 +83,11 @@ class Run:
             args.ignore_data_skip = not self._resumes_data
 
     def get_train_dataloader(self, method: Method) -> Any:
-        """Return a loader of this replica's batches. Once training has begun, return a loader of all data."""
+        """Return the training loader.
+
+        Before training begins, the result yields only this replica's batches. A later call returns an
+        ordinary loader over all the data.
+        """
         if self._has_begun:
             return self.as_single_process(method)
         if not self._has_loader:
@@ -93,7 +103,11 @@ class Run:
             logger.warning("cannot restore the random state from %s: %s", checkpoint, error)
 
     def begin_training(self) -> None:
-        """Average the model's gradients from now on, and register the state that joining replicas receive."""
+        """Connect the model and the optimizer to the other replicas.
+
+        From now on, gradients are averaged across replicas. A replica that joins receives the Trainer's
+        state.
+        """
         manager, trainer = self._manager, self._trainer
         self._has_begun = True
         optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
@@ -113,7 +127,10 @@ class Run:
     # -- a step ------------------------------------------------------------------------------------------
 
     def get_batch_samples(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        """Begin the step and draw its batches. The Trainer sums their tokens over the replicas."""
+        """Begin a training step and read its batches.
+
+        The Trainer's `method` also counts the tokens in the batches. That count is summed over the replicas.
+        """
         self._failure.check(self._manager.start_step())
         self._processes.distribute(True)
         self._loader.begin_step()
@@ -134,10 +151,10 @@ class Run:
         return loss
 
     def _repeat_step(self, training_step: Method) -> Any:
-        """Compute the step again in the new quorum, and return its loss.
+        """Run a failed step again with the replicas that are now available, and return the loss.
 
-        This makes the same calls as the Trainer's loop on a replica that has just joined, so that callbacks
-        and collectives match on all replicas.
+        A replica that has just joined runs the same step in the Trainer's normal loop. This method makes the
+        same calls as that loop, so that callbacks and collectives match on all replicas.
         """
         trainer, args = self._trainer, self._trainer.args
         self._parts.roll_back()
@@ -161,7 +178,11 @@ class Run:
         return loss
 
     def track_tokens(self, method: Method, inputs: Any) -> None:
-        """Count the tokens of the batch that was trained on, not those of a failed attempt."""
+        """Add a batch to the Trainer's token count.
+
+        After a repeated step, `inputs` is still the batch of the failed attempt. The batch that replaced it
+        is counted instead.
+        """
         repeated, self._repeated_inputs = self._repeated_inputs, None
         method(inputs if repeated is None else repeated)
 
@@ -205,7 +226,10 @@ class Run:
         self._epoch = None
 
     def end_epoch(self, control: Any) -> None:
-        """Skip end-of-epoch logging, evaluation and saving if the peers are already in a later epoch."""
+        """Skip the logging, evaluation and saving at the end of an outdated epoch.
+
+        An epoch is outdated if the other replicas are already in a later one.
+        """
         if self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop:
             control.should_log = control.should_evaluate = control.should_save = False
 
@@ -246,11 +270,14 @@ class Run:
             state.best_model_checkpoint = str(best)
 
     def end_training(self) -> None:
-        """Agree on the replica that writes the final model."""
+        """Decide together with the other replicas which one saves the final model."""
         self._average({"ended": 1.0})
 
     def _average(self, numbers: dict[str, float]) -> dict[str, float]:
-        """Average numbers over the replicas between steps, and choose anew which replica logs and saves."""
+        """Average numbers over the replicas. Call this only between steps.
+
+        The replica that logs and saves may have died, so that role is assigned again afterwards.
+        """
         if not self._engine.is_left_out():  # an excluded replica has no peers until its next step
             numbers = self._manager.average_metrics(numbers)
         self._choose_writer()

@@ -30,7 +30,10 @@ _LOCAL_FIELDS = (
     "trial_name",
     "trial_params",
 )
-"""The fields of `TrainerState` that are specific to each replica, and are therefore not copied in healing."""
+"""The fields of `TrainerState` that differ between replicas.
+
+A replica that joins keeps its own values for these fields.
+"""
 
 _LOCAL_ATTRIBUTES = frozenset(
     {
@@ -46,14 +49,21 @@ _LOCAL_ATTRIBUTES = frozenset(
         "current_gradient_accumulation_steps",
     }
 )
-"""Attributes of the Trainer (including TRL's) that are specific to each replica and not copied in healing."""
+"""The attributes of the Trainer, and of TRL's trainers, that differ between replicas.
+
+A replica that joins keeps its own values for these attributes.
+"""
 
 _ADALORA_SCORES = ("ipt", "exp_avg_ipt", "exp_avg_unc")
 """The importance scores that AdaLoRA keeps outside the model's state dict."""
 
 
 class TrainerParts:
-    """The replicated state of one training run."""
+    """The training state that must be equal on all replicas, such as the model and the optimizer.
+
+    This class saves and loads that state for a replica that joins. It also resets the Trainer's counters
+    after a failed step.
+    """
 
     def __init__(self, trainer: Any, optimizer: Optimizer) -> None:
         self._trainer, self._optimizer = trainer, optimizer
@@ -157,7 +167,11 @@ class TrainerParts:
         return [(name, found) for name, found in self._callbacks() if isinstance(found, ExportableState)]
 
     def _owners(self) -> dict[str, Any]:
-        """Return the Trainer and the callbacks, except for the loggers and progress bars of transformers."""
+        """Return the objects whose attributes are copied to a replica that joins.
+
+        These are the Trainer and its callbacks. Callbacks from transformers or ftkit, such as progress bars,
+        are left out.
+        """
         return {"trainer": self._trainer} | {
             name: callback
             for name, callback in self._callbacks()
@@ -211,7 +225,10 @@ class TrainerParts:
         return states
 
     def _scores(self) -> dict[str, Any]:
-        """Return shallow copies of AdaLoRA's scores and rank pattern. AdaLoRA never changes them in place."""
+        """Return AdaLoRA's importance scores and its rank pattern, or `{}` without AdaLoRA.
+
+        Shallow copies are enough, because AdaLoRA never changes these values in place.
+        """
         allocator = getattr(self._trainer.model, "rankallocator", None)
         if allocator is None:
             return {}
@@ -226,7 +243,10 @@ class TrainerParts:
 
 
 def _has_state(value: object) -> bool:
-    """Return whether a value has a state dict to heal. Datasets, loaders and the manager are excluded."""
+    """Return whether a value has a `state_dict` that should be copied to a replica that joins.
+
+    Datasets, data loaders and ftkit's manager are never copied this way.
+    """
     if isinstance(value, Manager) or (isinstance(value, Iterable) and not isinstance(value, nn.Module)):
         return False
     return all(callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict"))
@@ -237,7 +257,10 @@ def _leaves(value: Any) -> list[Any]:
 
 
 def _holds_only_tensors(value: Any) -> bool:
-    """Return whether a value is a tensor, or a list or dict of tensors other than the model's parameters."""
+    """Return whether a value is a tensor, or a list or dict of plain tensors.
+
+    A list or dict that contains an `nn.Parameter` does not count.
+    """
     if isinstance(value, torch.Tensor):
         return True
     if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
