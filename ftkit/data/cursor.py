@@ -30,17 +30,18 @@ _SEVERAL, _ONE = 1, 2
 _ANY = 2**20
 """The initial value of `Cursor._together`.
 
-With this value, any number of batches may go without a backward pass. The value is replaced once the cursor
-has seen how the script trains.
+At first, the cursor does not know how often the script calls `backward()`. This large value turns off the
+check for missing backward passes. The cursor replaces the value after watching a step.
 """
 
 _ALL_AT_ONCE = _ANY - 1
 """The value of `Cursor._together` for a script that runs a single backward pass for all batches of a step."""
 
 _LENGTH_BITS = 20
-"""The number of low bits that hold the length when a range of samples is packed into one integer.
+"""The number of bits that store the length of a range of samples.
 
-The higher bits hold the start of the range.
+Replicas exchange each range of skipped samples as a single integer. The low bits hold the length, and the
+high bits hold the start.
 """
 
 
@@ -76,9 +77,9 @@ class Cursor:
     ) -> None:
         """Create the cursor.
 
-        `gives_up` decides what happens if the script calls `draw` again before the step's commit vote. If
-        True, the cursor assumes that the script did not train on the previous batch, and the step is
-        repeated.
+        A script may ask for a second batch without calling `optimizer.step()` for the first, for example
+        after catching an exception. With `gives_up=True`, the cursor watches for this case and makes all
+        replicas repeat the step. With `gives_up=False`, a second batch is taken as gradient accumulation.
         """
         counts = {"batch_size": batch_size, "accumulate": accumulate, "global_batch_size": global_batch_size}
         for what, number in counts.items():
@@ -98,14 +99,21 @@ class Cursor:
         The list is kept after the step ends, until the next call of `draw`.
         """
         self._handed: list[tuple[Part, int]] = []
-        """The micro-batches that the script has received.
+        """The micro-batches that the script has received in this step, each with a counter.
 
-        Each is paired with the number of backward passes that had finished when the script received it.
+        The counter is the number of backward passes that had finished at that time. If two entries in a row
+        have the same counter, the script ran no backward pass between them.
         """
         self._num_forwards = 0
-        """How many forward passes had begun when the script received the last micro-batch."""
+        """The count of forward passes at the time when the script received its latest micro-batch.
+
+        If the count has grown since then, the script has run the model again.
+        """
         self.lost = False
-        """Whether this replica has left out a batch of the current step, so the step must be repeated."""
+        """Whether the current step must be repeated because of this replica's data.
+
+        This happens if the script skips a batch, or receives a batch and does not train on it.
+        """
         self.whole = accumulate is not None or global_batch_size is not None
         self._manager = manager
         self._engine = engine_of(manager)
@@ -119,15 +127,19 @@ class Cursor:
         If the groups ask for different numbers, all groups use the largest number.
         """
         self._least: int | None = None
-        """The minimum size of a rank's non-empty batch.
+        """The fewest samples that a rank may get, unless the rank gets none at all.
 
-        It is set only if the replica groups may have different numbers of ranks.
+        Replica groups with different numbers of ranks must agree on this number. Otherwise it is None, and
+        the minimum follows from the batch size.
         """
         self._name = name
         self._begun_by: tuple[str, ...] = ()
         self._voted = False
         self._after: StreamPosition | None = None
-        """The position to adopt if the current step is committed; None if the step used no samples."""
+        """Where the job will be in the data if the current step succeeds.
+
+        The commit copies this value to `place`. It is None while the step has used no samples.
+        """
         self._skipped: tuple[Span, ...] = ()
         """The samples that this replica has decided to skip permanently.
 
@@ -135,13 +147,22 @@ class Cursor:
         """
         self._skipped_by_all: tuple[Span, ...] = ()
         self._habit = 0
-        """Whether this replica drew `_SEVERAL` batches or `_ONE` in its last step; 0 before any step."""
-        self._accumulates = False
-        """Whether all members take several batches in a step without using `no_sync()`."""
-        self._together = _ANY
-        """How many batches in a step normally have no backward pass of their own.
+        """Whether the script drew one batch (`_ONE`) or several (`_SEVERAL`) in its last step.
 
-        The backward pass of a later batch covers those batches.
+        The cursor uses this to tell gradient accumulation from a dropped batch. The value is 0 before the
+        first step.
+        """
+        self._accumulates = False
+        """Whether the script accumulates gradients by hand, without `no_sync()`.
+
+        The replicas agree on this value. If it is True, a second batch in a step is normal and does not mean
+        that the first batch was dropped.
+        """
+        self._together = _ANY
+        """How many batches per step the script normally takes without calling `backward()` right away.
+
+        For example, a script may add the losses of two batches and run one backward pass. The cursor learns
+        this number from earlier steps. A step that exceeds it has dropped a batch.
         """
         self._num_failed = 0
         """How many batches in a row this replica has not trained on."""
@@ -154,7 +175,11 @@ class Cursor:
 
     @property
     def _at_once(self) -> int:
-        """The largest number of samples that this rank takes at once."""
+        """The most samples that this rank loads as one batch.
+
+        With `accumulate` or `global_batch_size`, this is `batch_size`. Otherwise it is the rank's whole share
+        of one `draw`.
+        """
         return self.batch_size if self.whole else -(-self.takes // self._ranks)
 
     @property
@@ -235,7 +260,11 @@ class Cursor:
         self._manager.report_error(error, at_once=False)
 
     def rewind(self) -> None:
-        """Discard the draws since the last vote, so that their samples are drawn again."""
+        """Put back the batches of the unfinished step, so that the next `draw` returns the same samples.
+
+        The loader calls this when the script starts a new loop. If a backward pass has already begun, all
+        replicas repeat the step.
+        """
         if self._voted or not self.draws:
             return
         if self._engine.passes.num_begun:
@@ -249,7 +278,10 @@ class Cursor:
     # -- left-out batches ------------------------------------------------------------------------------
 
     def hand_out(self, part: Part) -> None:
-        """Record that the script is receiving `part`, a micro-batch of the last draw."""
+        """Record that the script is about to receive the micro-batch `part`.
+
+        The cursor later uses this record to find batches that had no backward pass.
+        """
         passes = self._engine.passes
         self._handed.append((part, passes.num_ended))
         self._num_forwards = passes.num_forwards
@@ -261,7 +293,11 @@ class Cursor:
             self._skip([part for part, _ in self._handed[-1:]])
 
     def _skip(self, parts: list[Part]) -> None:
-        """Skip these micro-batches permanently, or the replica's whole last batch if `parts` is empty."""
+        """Mark samples as never to be trained on, and make all replicas repeat the step without them.
+
+        A replica with one rank skips the micro-batches in `parts`. A group of several ranks skips its whole
+        share of the batches that contain `parts`. If `parts` is empty, the replica's last batch is skipped.
+        """
         if parts and self._ranks == 1:
             self._skipped += tuple(span for part in parts for span in part.mine)
         else:  # the other ranks of the group have parts of their own
@@ -275,7 +311,11 @@ class Cursor:
         return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
 
     def _lacks_gradients(self) -> bool:
-        """Return whether the forward and backward passes so far show that the script left out a batch."""
+        """Return True if the script appears to have dropped a batch of this step.
+
+        There are two signs. The script did not fetch all micro-batches, or it ran fewer backward passes than
+        it usually does.
+        """
         passes = self._engine.passes
         if not self._gives_up or passes.num_forwards == passes.num_ended == 0:
             return False
@@ -339,9 +379,10 @@ class Cursor:
         self._together = _ANY  # if it happens again immediately, it is the script's normal behavior
 
     def _check(self) -> None:
-        """Check before the commit vote that every batch of the step had a backward pass.
+        """Look for dropped batches just before the replicas vote on whether to commit the step.
 
-        The new stream position is also added to the vote, which fails if the replicas' positions differ.
+        A dropped batch makes the vote fail. The replicas also compare their new data positions in the vote,
+        and any difference makes it fail.
         """
         if self._after is not None:
             # The hash of a tuple of numbers is the same in all processes.
@@ -357,20 +398,21 @@ class Cursor:
             self._engine.passes.add_position(self._together)
 
     def _hear_drop(self) -> None:
-        """Abort the step if the script discards gradients that it appeared to be accumulating.
+        """Abort the step if the script throws away gradients in the middle of accumulating them.
 
-        The other replicas are already in the commit vote, so they would not take part in another backward
-        pass.
+        This replica would need another backward pass to replace the gradients. The other replicas would not
+        join that all-reduce, because they are already voting on the step.
         """
         if self._accumulates and self.draws and not self._voted:
             self.lost = True
             self._engine.break_off_backward()
 
     def _hear_members(self) -> None:
-        """Exchange batch settings and skipped samples between the replicas, in a quorum's first step.
+        """Agree with the other replicas on how to read the data, in the first step of each quorum.
 
-        The replicas first agree on whether the script accumulates gradients without `no_sync()`. They then
-        exchange the ranges of skipped samples one at a time.
+        The replicas agree on the number of samples per step, and on how the script accumulates gradients.
+        Each replica also tells the others which samples it has skipped, so that nobody draws those samples
+        again.
         """
         if not self._habit:
             self._warn_of_equal_samples()

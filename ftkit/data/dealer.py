@@ -25,13 +25,14 @@ The reserve lets the replica keep training if a synchronization is late.
 
 
 class Dealt(NamedTuple):
-    """The assignment of samples after a round."""
+    """Which samples each replica has after a synchronization, and which data those samples come from."""
 
     deal: Deal
     words: tuple[int, ...]
-    """Two numbers that identify the stream of samples: its encoded length and a hash of its definition.
+    """A fingerprint of the data, with which the replicas check that they all read the same samples.
 
-    Both numbers are zero while no replica reads a stream.
+    The first number encodes the total number of samples. The second is a hash of the dataset length,
+    `shuffle` and `seed`. Both are zero while no replica uses ftkit's DataLoader.
     """
 
     @property
@@ -41,7 +42,7 @@ class Dealt(NamedTuple):
 
     @property
     def finished(self) -> bool:
-        """Whether every sample is reflected in the global parameters."""
+        """Whether all samples have been trained on, and the resulting updates have been averaged."""
         return self.words[0] > 0 and self.deal.finished(self.total)
 
 
@@ -59,7 +60,11 @@ class Dealer:
         self.dealt = Dealt(Deal(), (0, 0))
         # Owned by the training thread.
         self._known = self.dealt
-        """The assignment after the last merged round."""
+        """The training thread's view of which samples each replica has.
+
+        It can lag behind `self.dealt`. It catches up when the result of a synchronization is applied to the
+        model.
+        """
         self._stream: Stream | None = None
         self.batch_size = 0
         self._share, self._ranks = 0, 1
@@ -71,7 +76,10 @@ class Dealer:
         """
         self._step_is_over = False
         self._mine = StreamPosition()
-        """The samples that this replica may still draw. Their ranges are stored in `self._mine.holes`."""
+        """The samples that are reserved for this replica and have not been drawn yet.
+
+        The ranges are stored in `self._mine.holes`, because a `StreamPosition` hands out those ranges first.
+        """
         self._num_done = 0
         """How many of the drawn samples this replica is no longer responsible for.
 
@@ -79,9 +87,10 @@ class Dealer:
         """
         self._before = 0
         self._marks = [0] * num_fragments
-        """For each part of the model, how many samples had been drawn at the part's last snapshot.
+        """For each part of the model, the value of `num_drawn` when it was last copied for averaging.
 
-        Only snapshots from committed synchronization rounds count.
+        Failed synchronizations do not count. The smallest entry tells how many samples have reached every
+        part of the shared model.
         """
         # The round in progress.
         self._snapshot = (0, 0)
@@ -102,7 +111,11 @@ class Dealer:
         return self
 
     def words(self) -> list[int]:
-        """Return numbers that identify this member's stream, or zeros if it reads none."""
+        """Return a fingerprint of this replica's dataset length, shuffling and number of epochs.
+
+        The replicas compare fingerprints to detect different settings. A replica without ftkit's DataLoader
+        returns zeros.
+        """
         stream = self._stream
         if stream is None:
             return [0, 0]
@@ -111,7 +124,7 @@ class Dealer:
 
     @property
     def in_use(self) -> bool:
-        """Whether this member reads a stream."""
+        """Whether the script reads its data through ftkit's DataLoader."""
         return self._stream is not None
 
     @property
@@ -121,7 +134,7 @@ class Dealer:
 
     @property
     def finished(self) -> bool:
-        """Whether every sample is reflected in the global parameters."""
+        """Whether all samples have been trained on, and the resulting updates have been averaged."""
         return self._known.finished
 
     def draw(self) -> Draw | None:
@@ -181,11 +194,13 @@ class Dealer:
         self._step_is_over = True
 
     def mark(self, fragment: int, interval: int) -> None:
-        """Record how many samples had been drawn when the snapshot of `fragment` was taken.
+        """Note how many samples have been drawn when a part of the model is copied for averaging.
 
-        A fragment is the part of the model that one synchronization round averages. A sample counts as
-        trained only once every fragment has a snapshot from after that sample. This method also prepares the
-        progress report that this replica sends in the round.
+        `fragment` is the index of that part. `interval` is the number of optimizer steps between two
+        synchronizations.
+
+        A sample counts as trained only after every part of the model has been averaged. From these counts,
+        the method prepares this replica's progress report for the other replicas.
         """
         self._snapshot = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
@@ -194,7 +209,10 @@ class Dealer:
         self._report = Report(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
 
     def merge(self, dealt: Dealt) -> None:
-        """Start using the sample assignment of the round whose result is being merged into the model."""
+        """Switch to the samples that the latest synchronization has assigned to this replica.
+
+        The training thread calls this when it applies the result of that synchronization to the model.
+        """
         fragment, drawn = self._snapshot
         self._marks[fragment] = drawn
         self._num_done += self._report.done
@@ -218,7 +236,10 @@ class Dealer:
     # -- a round, on the round thread --------------------------------------------------------------------
 
     def asks(self) -> bool:
-        """Return whether this member needs samples before it can begin."""
+        """Return True if the job assigns samples to its replicas, but this replica has none.
+
+        A replica that has just joined is in this state. It needs a synchronization before it can train.
+        """
         return self.dealt.words[0] > 0 and not self.dealt.deal.held.get(self._replica_id)
 
     def agree(self, words: Sequence[int]) -> bool:

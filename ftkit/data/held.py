@@ -16,22 +16,32 @@ from ftkit.data.stream import Span, StreamPosition, cut_spans, num_positions
 
 
 class Report(NamedTuple):
-    """What a replica tells the others in a round: how many samples it has used and how many it wants."""
+    """One replica's progress through its samples, sent to all replicas at each synchronization.
+
+    Every replica computes the next assignment of samples from these reports.
+    """
 
     done: int
-    """How many of the replica's assigned samples have now contributed to the global parameters.
+    """How many samples can be removed from the front of the replica's assignment.
 
-    The count starts at the first assigned sample.
+    The replica has trained on these samples, and the resulting updates have been averaged with the other
+    replicas.
     """
     wants: int
-    """How many samples the member wants to hold from now on."""
+    """How many samples the replica wants to have reserved after this synchronization.
+
+    The number includes the samples that the replica still has.
+    """
     batch: int = 1
     """How many samples the member takes at once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Deal:
-    """The samples that are assigned to each member, in the order in which the member draws them."""
+    """A table of which samples are reserved for which replica.
+
+    `held` maps each replica id to ranges of samples. The replica trains on the ranges in that order.
+    """
 
     place: StreamPosition = field(default_factory=StreamPosition)
     """The position up to which samples have been assigned.
@@ -41,9 +51,12 @@ class Deal:
     held: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
 
     def next(self, reports: Mapping[str, Report], total: int | None) -> Deal:
-        """Return the assignment after a round, given the members' reports in rank order.
+        """Compute which samples each replica has after a synchronization.
 
-        `total` is the length of the stream, or None if the stream is endless.
+        Finished samples are removed, and each replica is topped up to the number that it wants. A replica
+        without a report has left, so its samples go to the others.
+
+        `reports` must be in rank order. `total` is the number of samples in all epochs, or None for no limit.
         """
         gone = [span for name, spans in self.held.items() if name not in reports for span in spans]
         place = self.place.without(gone)
@@ -70,5 +83,5 @@ class Deal:
         return self.place.without(span for spans in self.held.values() for span in spans)
 
     def finished(self, total: int | None) -> bool:
-        """Return whether all samples are reflected in the global parameters."""
+        """Return True if the job has no samples left, either unassigned or reserved for a replica."""
         return self.place.ended(total) and not any(self.held.values())

@@ -45,7 +45,10 @@ _TORCH_OPTIONS: dict[str, tuple[object, str]] = {
     "num_replicas": (None, _PLACE),
     "rank": (None, _PLACE),
 }
-"""The torch options that this loader does not support, each with its only accepted value and the reason."""
+"""Arguments of torch's DataLoader and DistributedSampler that cannot be changed in this loader.
+
+Each entry holds the one value that is accepted, and the explanation that the user sees for any other value.
+"""
 
 
 def _check_torch_options(owner: str, options: dict[str, object]) -> None:
@@ -154,7 +157,11 @@ class DataLoader:
     """
 
     _gives_up = True
-    """Whether drawing a second batch before the commit vote means that the first was left out."""
+    """Whether to suspect a dropped batch when the script asks for two batches in one step.
+
+    `DistributedSampler` turns this off, because it hands out several batches per step for gradient
+    accumulation.
+    """
 
     def __init__(
         self,

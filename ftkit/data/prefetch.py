@@ -64,7 +64,11 @@ class WorkerInit:
 
 
 class _Orders:
-    """An endless batch sampler that records which batches the workers were asked to load."""
+    """The batch sampler that tells torch's workers which batches to prefetch.
+
+    It starts at `upcoming`, predicts the following batches, and never ends. `ordered` lists the batches in
+    flight, so that the prefetcher can detect a wrong prediction.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

@@ -25,7 +25,7 @@ import torch
 from ftkit.errors import ConfigError, JobMismatch
 
 Span = tuple[int, int]
-"""A half-open range of positions: start and stop."""
+"""A range of consecutive samples, as `(start, stop)`. The stop is excluded, as in `range`."""
 
 
 def mixed(*numbers: int) -> int:
@@ -40,9 +40,10 @@ def num_positions(spans: Iterable[Span]) -> int:
 
 
 def cut_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tuple[Span, ...]:
-    """Join the ranges in `spans` into one sequence of positions, and return the slice `[first:last]`.
+    """Slice a list of ranges as if it were one flat list of numbers.
 
-    The result is again a tuple of ranges. `last=None` means the end of the sequence.
+    For example, `cut_spans([(0, 3), (10, 13)], 2, 4)` selects 2 and 10, and returns `((2, 3), (10, 11))`.
+    `last=None` slices to the end.
     """
     found, offset = [], 0
     for start, stop in spans:
@@ -90,7 +91,11 @@ def least_of(batch_size: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class StreamPosition:
-    """The job's progress: every sample before `position` has been used, except for those in `holes`."""
+    """How far the job has read through its data.
+
+    `position` counts the samples that have been handed out since training began. Some of those samples may
+    still need training, for example because their replica died. `holes` lists them.
+    """
 
     position: int = 0
     holes: tuple[Span, ...] = ()
@@ -112,7 +117,11 @@ class StreamPosition:
         return not self.holes and total is not None and self.position >= total
 
     def take(self, count: int, total: int | None) -> tuple[tuple[Span, ...], StreamPosition]:
-        """Return the next `count` positions (fewer at the end of the stream) and the new progress."""
+        """Take the next `count` samples, and return their ranges and the updated position.
+
+        Samples in `holes` are taken before new samples. Near the end of the data, there may be fewer than
+        `count`.
+        """
         from_holes = cut_spans(self.holes, 0, count)
         holes = cut_spans(self.holes, count)
         stop = self.position + count - num_positions(from_holes)
@@ -122,7 +131,10 @@ class StreamPosition:
         return from_holes + fresh, replace(self, position=stop, holes=holes)
 
     def without(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return a copy in which `spans`, which lie before `position`, are marked as not trained on."""
+        """Return a copy in which the samples in `spans` must be handed out again.
+
+        This puts back the samples of a replica that has died. The ranges must lie before `position`.
+        """
         holes: list[Span] = []
         for start, stop in sorted((*self.holes, *spans)):
             if holes and holes[-1][1] == start:
@@ -143,18 +155,20 @@ class StreamPosition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Draw:
-    """One global batch and this rank's share of it.
+    """The samples that all replicas together take in one go, and the rule for dividing them.
 
-    - `size` is the number of samples in a full global batch.
-    - `batch_size` is the number of samples that a rank takes at once.
-    - `shares` is the number of ranks that split the global batch.
-    - `share` is this rank's index among those ranks.
-    - `ranks` is the number of those ranks in each replica group. It is 1 unless a group splits its batch.
+    For example, take 3 replica groups of 2 ranks each, where each rank loads one batch of 8 samples:
+
+    - `size` is 48, the number of samples for the whole job.
+    - `batch_size` is 8, the number of samples that one rank loads at once.
+    - `shares` is 6, the number of ranks that divide the samples.
+    - `share` is this rank's index, from 0 to 5.
+    - `ranks` is 2, the number of ranks per group. It is 1 if a group does not divide its samples.
     """
 
     batch: tuple[Span, ...]
     after: StreamPosition
-    """The progress after this batch."""
+    """The job's position in the data once this batch has been taken."""
     size: int
     batch_size: int
     shares: int
@@ -163,7 +177,7 @@ class Draw:
     total: int | None = None
     """The length of the stream, or None if it is endless."""
     least: int
-    """The minimum size of a rank's non-empty batch. All ranks have the same value."""
+    """The fewest samples that a rank may get, unless the rank gets none. It is equal on all ranks."""
 
     @classmethod
     def at(
@@ -214,9 +228,10 @@ class Draw:
 
     @property
     def loss_scale(self) -> float:
-        """The loss factor that gives all samples equal weight when the group's ranks are averaged.
+        """The factor that corrects this rank's mean loss when the ranks of a group have unequal batches.
 
-        It is 1.0 unless the ranks of the group have different numbers of samples, as in a short last batch.
+        Averaging gradients treats all ranks alike, so a sample in a small batch would count too much. This
+        can happen in the last batch of the data. With equal batches, the factor is 1.0.
         """
         return self.num_mine * self.ranks / self.weight if self.weight and self.ranks > 1 else 1.0
 
@@ -234,7 +249,11 @@ class Draw:
 
     @property
     def num_parts(self) -> int:
-        """The number of micro-batches per rank, equal on all ranks so that their collectives match."""
+        """The number of micro-batches into which each rank divides its samples.
+
+        All ranks use the same number, even if some have fewer samples. Otherwise their collective calls would
+        not match.
+        """
         most = -(-num_positions(self.batch) // self.shares)
         return -(-most // self.batch_size)
 
@@ -245,7 +264,11 @@ class Draw:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A micro-batch: the samples of a global batch that a rank takes at once."""
+    """One micro-batch: the samples that a rank loads for a single forward and backward pass.
+
+    `draw` is the global batch that the samples come from. `number` is the index among this rank's
+    micro-batches.
+    """
 
     draw: Draw
     number: int

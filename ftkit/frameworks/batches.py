@@ -33,9 +33,10 @@ Follow = Callable[[int | None], None]
 """A callback for each drawn batch. It receives the number of steps left in the epoch, or None if unknown."""
 
 _TRIES = 3
-"""The number of failed attempts after which the batches of a step are skipped.
+"""How many times a step may fail before its batches are skipped.
 
-The limit applies to a step that fails because the replicas draw unequal numbers of batches.
+A script may discard a certain batch on only some replicas. The replicas then draw different numbers of
+batches, and every retry fails in the same way.
 """
 
 _FAR = 2**40
@@ -97,13 +98,20 @@ class Batches(LoaderProxy):
         self._first_epoch = 0
         self._framework_epoch: int | None = None
         self._begun: dict[str, Any] = {}
-        """The world size, batch size and number of batches at the start of the epoch that the job is in."""
+        """The settings with which the current epoch began: world size, batch size and number of batches.
+
+        The position in the epoch depends on these settings. A replica that resumes mid-epoch compares them
+        with its own.
+        """
         self._agreed_world_size = 0
         # The running step.
         self._after: _Place | None = None
         """The data position after the current step commits; None if the step has drawn no batch."""
         self._assigned: list[tuple[str, int]] = []
-        """A (replica id, batch position) pair for each batch that the current step has assigned."""
+        """Which replica got which batch in the current step, as (replica id, batch position) pairs.
+
+        If a replica dies before the commit, this list tells which batches must be handed out again.
+        """
         self._stands_in = False
         self._ranks: dict[str, int] = {}
         """The number of ranks of each replica. Empty if all replicas have the same number."""
@@ -112,10 +120,18 @@ class Batches(LoaderProxy):
         """The epoch that the current `for` loop over this loader covers; None until its first batch."""
         self._next_loop = 0
         self._next_unseen: int | None = None
-        """The epoch after the last one for which this process has run the samplers."""
+        """The first epoch for which this process has not run the samplers yet.
+
+        A replica that joins late has missed some epochs. It replays them from here, because a custom sampler
+        may keep state between epochs.
+        """
         self._num_failed = self._reached = 0
         self._received: tuple[object, dict[str, Any]] | None = None
-        """The data source and the random states that were loaded into it, kept until an epoch is opened."""
+        """The random states from a peer or a checkpoint, with the data source into which they were loaded.
+
+        The framework may build a new loader before the next batch is read. The states are then loaded into
+        the new source too.
+        """
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         manager.on_vote(self._add_position)
         manager.on_commit(self._commit)
@@ -137,7 +153,11 @@ class Batches(LoaderProxy):
         else:
             self._source = StreamedSource(loader, split, planned if split else 1)
         self._is_planned = self._source.is_shared and self._source.world_size == planned
-        """Whether the loader was sharded for the planned world size, which may change on joining the job."""
+        """Whether the loader divides its data among the number of processes that the job is planned for.
+
+        That number may change when this replica joins the job. If this flag is True, the loader follows the
+        change.
+        """
 
     def replace(self, loader: Any) -> None:
         """Continue with another loader, which the framework has built for a new epoch."""
@@ -175,7 +195,11 @@ class Batches(LoaderProxy):
 
     @property
     def stands_in(self) -> bool:
-        """Whether the latest batch is a duplicate, because too few batches were left for all ranks."""
+        """Whether this rank's latest batch is only a filler.
+
+        At the end of an epoch, there may be fewer batches than ranks. A rank without a batch then gets a
+        duplicate of another rank's batch.
+        """
         return self._stands_in
 
     # -- iteration -------------------------------------------------------------------------------------
@@ -276,7 +300,11 @@ class Batches(LoaderProxy):
         return epoch
 
     def _convert_position(self, saved: dict[str, Any]) -> None:
-        """Convert a saved data position if the batch size has changed. Raise if the epoch length differs."""
+        """Check a saved mid-epoch position against this replica's loader.
+
+        The position counts batches, so it is rescaled if the batch size has changed. Otherwise, the epoch
+        must have as many batches as before, or `JobMismatch` is raised.
+        """
         old, new, within = saved.get("batch_size"), self._begun["batch_size"], self._place.within
         if not self._source.is_shared:
             return
@@ -388,7 +416,12 @@ class Batches(LoaderProxy):
             self._skip_disputed()
 
     def _skip_disputed(self) -> None:
-        """Skip the batches of a step that keeps failing because only some replicas discard a batch."""
+        """Move past the batches of a step that fails on every retry.
+
+        Such a step has a batch that the script discards on only some replicas. Those replicas read further
+        than the others, so the positions never match. All replicas skip to the lowest position that any of
+        them reached.
+        """
         highest, place = self._engine.highest, self._place
         has_failed = self._num_failed > 0
         far, near = highest(self._reached * has_failed), _FAR - highest((_FAR - self._reached) * has_failed)

@@ -28,7 +28,11 @@ _MISSING = object()
 
 
 class _Requests:
-    """A replacement for the loader's index sampler that yields the batches this rank expects to need next."""
+    """A stand-in for the user's sampler, which controls what the DataLoader loads next.
+
+    It yields the batch at `position`, and then every `stride`-th batch. These are the batches that this rank
+    will need if no replica joins or fails.
+    """
 
     def __init__(self) -> None:
         self.sampler_of_user: Any = None
@@ -93,7 +97,10 @@ class IndexedSource:
         self._worker_seeds = torch.Generator()
         self._seed_state = self._worker_seeds.get_state()
         self._starts: dict[int, States] = {}
-        """The random states from which the order of each open epoch is drawn."""
+        """For each epoch in progress, the random states from just before its samples were shuffled.
+
+        A replica that joins mid-epoch uses these states to get the same order.
+        """
         self._used: set[str] = set()
         """The names of the global random generators that the samplers have been seen to use."""
         self._is_first = True
@@ -133,10 +140,10 @@ class IndexedSource:
         return found
 
     def _draw_worker_seed(self) -> None:
-        """Consume the random number that torch uses to seed a new iterator, so later numbers match DDP's.
+        """Draw one random number, as torch's DataLoader does whenever it creates an iterator.
 
-        The real iterator takes its seed from a copy of the generator. Restarting the iterator after a fault
-        therefore does not change the script's random numbers.
+        This keeps the script's random numbers the same as under DDP. The real iterator takes its seed from a
+        copy of the generator. It can therefore be restarted after a fault without affecting the script.
         """
         if self._is_first or not self._loader.persistent_workers:
             generator = self._loader.generator or torch.default_generator
@@ -251,7 +258,10 @@ class IndexedSource:
     # -- the replicated state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the random states with which a peer reproduces the order of current and later epochs."""
+        """Return the random states that determine how the samples are shuffled.
+
+        A replica that loads them gets the same order as this one, in the current epoch and in later epochs.
+        """
         if not self.is_shared:
             return {"released": self._released}
         now = self._shared_part(self._randomness().get())
@@ -309,6 +319,10 @@ def batch_size_of(loader: Any) -> int | None:
 
 
 def _is_from_library(sampler: object) -> bool:
-    """Return whether a sampler is from a known library, so its only state is a generator, seed and epoch."""
+    """Return True if the sampler's class comes from torch, Accelerate, Lightning or Python itself.
+
+    The state of such a sampler is just a generator, a seed and an epoch. A custom sampler may have other
+    state.
+    """
     package = type(sampler).__module__.partition(".")[0]
     return package in ("torch", "accelerate", "lightning", "lightning_fabric", "builtins")

@@ -73,9 +73,10 @@ def exchange(manager: Manager, payload: bytes) -> list[bytes]:
 
 
 def _share_bytes(manager: Manager, payload: bytes, size: int) -> list[tuple[int, bytes]]:
-    """Return the length and the first `size` bytes of each replica's payload.
+    """All-gather the start of each replica's payload.
 
-    The bytes are sent as 32-bit words, which a double holds exactly even after it was averaged.
+    Each result holds the payload's full length and its first `size` bytes. The transport can only average
+    doubles, so the bytes travel as 32-bit integers. Those survive the averaging exactly.
     """
     words = struct.Struct(f"<{-(-size // 4)}I")
     own = words.unpack(payload[: words.size].ljust(words.size, b"\0"))
@@ -113,7 +114,11 @@ def average_statistics(manager: Manager, module: torch.nn.Module) -> None:
 
 
 def _share(manager: Manager, own: list[float]) -> list[list[float]]:
-    """Return the numbers of each replica that has answered, in the order of their ranks."""
+    """All-gather a list of numbers across the replicas, and return the lists in rank order.
+
+    This is built on an average. Each replica fills its own slots of a table and leaves zeros in the others.
+    Replicas that did not answer are left out of the result.
+    """
     rank, number = place_of(manager)
     marked = [*own, 1.0]
     columns = {

@@ -23,7 +23,11 @@ States = dict[str, Any]
 
 
 class Randomness:
-    """Saves and restores the global random generators, and the generator and seed attributes of `owners`."""
+    """Saves and restores everything random that can affect the order of samples.
+
+    This covers the global generators of torch, Python and NumPy. It also covers the generators and seeds that
+    are attributes of `owners`, such as samplers.
+    """
 
     def __init__(self, owners: Iterable[object]) -> None:
         self._sources: dict[str, Any] = {"torch": torch.default_generator, "python": random}

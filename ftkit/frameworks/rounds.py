@@ -29,14 +29,18 @@ def part_of(owner: Any) -> Part:
 
 
 class Round:
-    """A snapshot of the state before the current batch's first update, taken only with several optimizers."""
+    """A backup of the training state, for scripts that step several optimizers on each batch.
+
+    In a GAN, for example, the first optimizer's update may succeed and the second may fail. The backup lets
+    the replica undo the first update and repeat the batch. With one optimizer, no backup is made.
+    """
 
     def __init__(self, manager: Manager, parts: Callable[[], Iterable[Any]]) -> None:
         """Track the commit votes. `parts` returns the objects whose state is changed by optimizer updates."""
         self._engine, self._parts = engine_of(manager), parts
         self._before: list[tuple[Callable[[Any], object], Any]] = []
         self._results: set[bool] = set()
-        """The results of the votes since the batch began."""
+        """The outcomes of this batch's optimizer updates: True for committed, False for aborted."""
         self._was_healed = False
         manager.on_commit(lambda: self._results.add(True))
         manager.on_abort(lambda: self._results.add(False))
@@ -74,7 +78,10 @@ class Round:
         self._before, self._results = [], set()
 
     def note_heal(self) -> None:
-        """Record that this replica was healed, and discard the snapshot, which is now out of date."""
+        """Record that this replica has just loaded another replica's state.
+
+        The backup is discarded, because it belongs to the state that was replaced.
+        """
         self.end()
         self._was_healed = True
 

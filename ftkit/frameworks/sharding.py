@@ -65,7 +65,10 @@ def world_size_of(sharder: Any) -> int:
 
 @contextmanager
 def as_rank(sharder: Any, rank: int, world_size: int) -> Iterator[None]:
-    """Make a sampler select the part of another rank for the duration of the context."""
+    """Temporarily make a distributed sampler behave as it would on rank `rank` of `world_size`.
+
+    This lets one process find out which samples another rank would get.
+    """
     if is_batch_shard(sharder):
         attributes = {"process_index": rank, "num_processes": world_size}
     else:
@@ -93,7 +96,11 @@ class _Recorded:
 
 
 def record_epoch(loader: Any, sharder: Any, world_size: int) -> Callable[[int], list[Any]]:
-    """Run the user's sampler once, and return a function that lists the index batches of a rank."""
+    """Return a function that tells which batches of sample indices any rank gets in this epoch.
+
+    The user's own sampler may give a new order each time it runs. It is therefore run only once, and its
+    output is reused for all ranks.
+    """
     index_sampler, target = getattr(loader, index_attribute(loader)), sharder
     attributes: dict[str, object] = {}
     if is_batch_shard(sharder):
@@ -110,7 +117,11 @@ def record_epoch(loader: Any, sharder: Any, world_size: int) -> Callable[[int], 
 
 
 def is_regular(loader: Any, sharder: Any) -> bool:
-    """Return whether all ranks have equally many batches, and listing them has no side effect."""
+    """Return True if the loader uses a standard sampler setup, such as torch's `DistributedSampler`.
+
+    In such a setup, every rank gets the same number of batches. Listing a rank's batches also changes no
+    state. The caller can therefore put off listing another rank's batches until they are needed.
+    """
     outer = getattr(loader, index_attribute(loader))
     if is_batch_shard(sharder):
         return outer is sharder and (sharder.even_batches or sharder.drop_last)

@@ -50,7 +50,10 @@ def iterate_whole(loader: Any) -> Iterator[Any]:
 
 
 class StreamedEpoch:
-    """One pass over a stream."""
+    """One epoch of a loader that can only be read in order.
+
+    Batches stay in memory until `seek` drops them, so that a failed step can use the same batches again.
+    """
 
     def __init__(self, begin: Callable[[], Iterator[Any]], randomness: Randomness, states: States | None):
         """Read the iterator that `begin` returns, drawing random numbers from `states` if they are given."""
@@ -62,7 +65,11 @@ class StreamedEpoch:
         self.total: int | None = None
 
     def length(self, needed: int) -> int | None:
-        """Read until `needed` batches have been read. Return the epoch's length, or None if still unknown."""
+        """Read ahead until `needed` batches of the epoch have been read, or the loader runs out.
+
+        Returns the number of batches in the epoch. That number is known only once the loader has run out, so
+        the result is None before then.
+        """
         with nullcontext() if self._states is None else self._randomness.using(self._states):
             while self.total is None and self._num_read < needed:
                 if self._iterator is None:
@@ -90,7 +97,10 @@ class StreamedEpoch:
         return True
 
     def close(self) -> None:
-        """Do nothing: a repeated step may need the iterator, whose workers stop when it is freed."""
+        """Do nothing.
+
+        A repeated step may still need the iterator. Its workers stop when the iterator is garbage collected.
+        """
 
 
 class StreamedSource:
@@ -108,7 +118,11 @@ class StreamedSource:
         self.is_shared = split is not None
         self.world_size = world_size
         self._now: States | None = None
-        """The stream's private copy of the global random states, or None until the copy is first needed."""
+        """A separate copy of the global random states, which only the loader uses.
+
+        The script's own random numbers then cannot change the order of the data. It is None until first
+        needed.
+        """
         self._starts: dict[int, States] = {}
 
     def num_steps(self, world_size: int) -> int:
@@ -151,7 +165,11 @@ class StreamedSource:
         return StreamedEpoch(lambda: split(world_size), randomness, self._now)
 
     def skip_epoch(self) -> None:
-        """Start and abandon an iteration for a missed epoch, in case the dataset counts its iterations."""
+        """Make up for an epoch that this replica has missed, by starting an iteration and dropping it.
+
+        Some datasets count the calls of `__iter__` to shuffle each epoch differently. This keeps their count
+        equal on all replicas.
+        """
         owners = self._owners()
         if any(hasattr(owner, "set_epoch") for owner in owners):
             return

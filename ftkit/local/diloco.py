@@ -137,9 +137,16 @@ class DiLoCo:
         self.local_step = 0
         """The number of inner steps that this replica has taken."""
         self._sent = [0] * len(fragments)
-        """For each part of the model, the value of `_done` at the part's last committed snapshot."""
+        """For each part of the model, how much of this replica's training has already been averaged.
+
+        Each entry is an earlier value of `_done`. The training done since then is this replica's weight in
+        the next average.
+        """
         self._taken = 0
-        """The value of `_done` at the last snapshot."""
+        """The value of `_done` when the model's weights were last copied for averaging.
+
+        It moves to `_sent` once that synchronization has succeeded.
+        """
         self._merge_at = 0
         """The inner step at which the result of the current synchronization is merged into the model.
 
@@ -155,7 +162,10 @@ class DiLoCo:
         """The `local_step` of the loaded checkpoint, or None if no checkpoint was loaded."""
         self._begun = False
         self._scheduled = 0
-        """The job-wide inner step to which the schedulers have advanced."""
+        """The step number that the learning rate schedulers have reached.
+
+        It follows the job's count of optimizer steps, which may differ from this replica's own count.
+        """
 
     # -- the context ---------------------------------------------------------------------------------
 
@@ -229,7 +239,10 @@ class DiLoCo:
 
     @property
     def _due(self) -> int:
-        """The inner step, counted from the last round, at which the next snapshot is taken."""
+        """How many optimizer steps after the last synchronization the next one starts.
+
+        It starts `fragment_sync_delay` steps early, so that communication overlaps with training.
+        """
         return self._interval - (self._schedule.delay or 0)
 
     @property
@@ -238,7 +251,11 @@ class DiLoCo:
         return self._syncing > 0 or self._needs_round
 
     def _look_in(self) -> None:
-        """Merge any finished round, and start the next round if it is due."""
+        """Do the training thread's part of synchronizing, between two optimizer steps.
+
+        A finished result is written into the model, and a synchronization that is due is started. The call
+        blocks if training must wait for a result.
+        """
         if not self._hooks:
             raise FtkitError(
                 "iterate over the DataLoader and call `sync` only inside the context of LocalSGD or DiLoCo"
@@ -280,7 +297,10 @@ class DiLoCo:
                 return
 
     def _offer(self) -> None:
-        """Let the round thread take a snapshot of the model now."""
+        """Let the background thread copy the model's weights, to average them with the other replicas.
+
+        This method also sets how much this replica counts in the average, and when the result is due.
+        """
         if len(self._trained()) != self._num_trained:
             raise ConfigError(
                 "the inner optimizer's parameters changed after local training was set up, and new "
@@ -424,12 +444,13 @@ class DiLoCo:
                     tensor.copy_(value)
 
     def _hold_global(self) -> None:
-        """Make sure that the global parameters are initialized and that the model is safe to overwrite.
+        """Prepare for reading the shared weights, or for writing them into the model.
 
-        Before the first quorum, this method copies the global parameters from the model. Later, it waits
-        until the round thread has finished copying any snapshot. If the replica group has several ranks, it
-        also waits for the all-reduce, because no rank may update its shard of the global parameters before
-        the other ranks do.
+        Before training starts, the shared weights are initialized from the model, unless a checkpoint was
+        loaded. During training, this method waits until the background thread has finished copying the model.
+
+        In a group of several ranks, it also waits for the all-reduce. Otherwise one rank could see updated
+        shared weights while another rank still sees the old ones.
         """
         if not self._begun and self._resumed_at is None:
             self._global.copy_from_model()

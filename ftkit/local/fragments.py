@@ -22,10 +22,13 @@ _LARGEST = 1e30
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A schedule that averages each fragment once in `sync_every` inner steps, at even intervals.
+    """Decides when each part of the model (a fragment) is averaged across the replicas.
 
-    `delay` is the number of inner steps between the snapshot and the merge (tau in Streaming DiLoCo, arXiv
-    2501.18512). None means as many steps as the round takes.
+    Each fragment is averaged once in `sync_every` optimizer steps. For example, with `sync_every=100` and 4
+    fragments, one fragment is averaged every 25 steps.
+
+    `delay` is the number of steps that training continues while a fragment is being averaged (tau in
+    Streaming DiLoCo, arXiv 2501.18512). None means as many steps as the averaging takes.
     """
 
     sync_every: int
@@ -66,7 +69,11 @@ class Fragment:
     parameters: tuple[torch.Tensor, ...]
     buffers: tuple[torch.Tensor, ...] = ()
     slots: tuple[tuple[nn.Module, str, torch.Size], ...] = ()
-    """The module, name and initial shape of each buffer, used to find a buffer that was replaced."""
+    """Where each buffer lives: its module, its attribute name and its initial shape.
+
+    A module may assign a new tensor to a buffer during training. Buffers are therefore looked up again by
+    name.
+    """
 
     @property
     def tensors(self) -> tuple[torch.Tensor, ...]:
@@ -150,7 +157,11 @@ def fragments_of(
 def _refuse_unequal(
     modules: Sequence[nn.Module], trained: list[torch.Tensor], homes: dict[torch.Tensor, str]
 ) -> None:
-    """Raise a ConfigError if a parameter is trained but not averaged, because replicas would diverge."""
+    """Raise a `ConfigError` if some parameter would never be averaged across the replicas.
+
+    Such a parameter would become different on each replica. It is either in an optimizer but outside the
+    given modules, or requires a gradient but is in no optimizer.
+    """
     unassigned = [i for i, parameter in enumerate(trained) if parameter not in homes]
     if unassigned:
         shape = list(trained[unassigned[0]].shape)

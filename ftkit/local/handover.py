@@ -20,13 +20,20 @@ from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 AHEAD = 2
-"""How many inner steps ahead an event is scheduled, which gives the ranks time to agree on the step."""
+"""How many optimizer steps in the future an event from the background thread is scheduled.
+
+All ranks of a group must handle the event in the same step. This margin lets them keep training while they
+agree on that step.
+"""
 
 Place = TypeVar("Place")
 
 
 class State(enum.Enum):
-    """The progress of the next round, as far as the training thread knows."""
+    """The stages of one synchronization, as the training thread sees them.
+
+    A snapshot is the copy of the model's weights that is averaged with the other replicas.
+    """
 
     RESTING = "no round is due, and no manager step has started"
     GATHERING = "the replicas wait for each other before they take their snapshots"
@@ -42,15 +49,22 @@ class Request(NamedTuple):
     snapshot: bool
     """Whether to copy the model's parameters now. If False, the replicas first wait for each other."""
     held: bool = False
-    """Whether the training thread is blocked until the round is committed or has failed."""
+    """Whether training pauses until this synchronization succeeds or fails.
+
+    If so, the model cannot change between the copy of its weights and the result.
+    """
     firmly: bool = False
-    """Whether the training thread stays blocked even after the round has failed."""
+    """Whether training stays paused through failed attempts, until the synchronization succeeds.
+
+    This is the case when the script has called `sync`, or the replica has run out of samples.
+    """
 
 
 class Handover(Generic[Place]):
-    """The channel that carries requests to the round thread, and events back to the training thread.
+    """The mailbox between the training thread and the background thread that talks to other replicas.
 
-    The type parameter `Place` is the type that describes the outcome of a round.
+    The training thread posts a request to start a synchronization. The background thread posts events, such
+    as "the weights have been copied". The type parameter `Place` is the type of a synchronization's result.
     """
 
     def __init__(self, agree: Callable[[int], int] | None, wake: Callable[[], None]) -> None:
@@ -70,12 +84,17 @@ class Handover(Generic[Place]):
         self.received = False
         """Whether global parameters were received from peers and must be loaded into the model."""
         self.ahead = 0
-        """The largest number of inner steps that any replica had taken since the last round.
+        """How many optimizer steps the fastest replica had taken since the last synchronization.
 
-        The value is determined when the quorum forms.
+        The replicas exchange this number when a quorum forms. A new replica starts its own count there, so
+        that it reaches the next synchronization with the others.
         """
         self.wanted = 0
-        """How many synchronization rounds must run immediately, because a replica has requested them."""
+        """How many synchronizations must run now, ahead of the schedule.
+
+        A new replica asks for one to get samples. A leaving replica asks for them to pass on its last
+        updates.
+        """
         self.place: Place | None = None
         """The outcome of the last round or state transfer."""
         self.error: BaseException | None = None
@@ -88,11 +107,23 @@ class Handover(Generic[Place]):
         # Both threads change these fields while holding the condition's lock.
         self._changed = threading.Condition()
         self._news: deque[tuple[float, Callable[[], None]]] = deque()
-        """The pending events, each with the inner step at whose end the training thread processes it."""
+        """The queue of events from the background thread.
+
+        Each entry is a step number and a callback. The training thread runs the callback at the end of that
+        optimizer step.
+        """
         self._pause_at = math.inf
-        """The inner step after which training pauses until the ranks have agreed when an event applies."""
+        """The optimizer step that training must not go past for now.
+
+        The limit is set while the ranks of a group agree on the step in which to handle an event. It stops a
+        fast rank from missing that step. At other times it is infinite.
+        """
         self._look_at = math.inf
-        """The first inner step at whose end the training thread must process an event or pause."""
+        """The next optimizer step after which the training thread must call `look`.
+
+        It is the earlier of `_pause_at` and the step of the next event. Storing it lets `end_step` avoid the
+        lock.
+        """
 
     # -- the training thread -------------------------------------------------------------------------
 
@@ -132,12 +163,19 @@ class Handover(Generic[Place]):
         self._plan_look()
 
     def _remind(self) -> None:
-        """Wake the round thread for a request that was held back while events were pending."""
+        """Wake the background thread if a request is still waiting.
+
+        That thread ignores requests while events are queued. It must therefore check again after events have
+        been handled.
+        """
         if self._request is not None:
             self._wake()
 
     def gather(self) -> None:
-        """Start a round in which the replicas first wait for each other, and only then take snapshots."""
+        """Start a synchronization without copying the model's weights yet.
+
+        Training continues until all replicas are ready. The weights are copied only then.
+        """
         self.state, self.failed = State.GATHERING, False
         self._ask(Request(snapshot=False))
 
@@ -160,7 +198,10 @@ class Handover(Generic[Place]):
             self.wait()
 
     def taken(self) -> None:
-        """Record that the last round was merged or that the global parameters were loaded."""
+        """Record that the training thread has written the latest result into the model.
+
+        The result came from a synchronization, or from another replica that sent its shared weights.
+        """
         self.received = False
         if self.state is State.DONE:
             self.state = State.RESTING
@@ -219,10 +260,12 @@ class Handover(Generic[Place]):
         return request
 
     def tell(self, news: Callable[..., None], *args: object, at_once: bool = False, **more: object) -> None:
-        """Schedule `news(*args, **more)` on the training thread, in the same inner step on all ranks.
+        """Have the training thread call `news(*args, **more)` at the end of an optimizer step.
 
-        `at_once` skips the agreement on a step. Use it if the training threads of all ranks are already
-        waiting for the event, or if the other ranks have exited.
+        The ranks of the group first agree on the step, so that all of them make the call at the same point.
+
+        `at_once` skips that agreement. Use it if all ranks are already waiting for the event, or if the other
+        ranks have exited.
         """
         at = 0 if at_once or self._agree is None else self._agree(self._propose_step())
         with self._changed:

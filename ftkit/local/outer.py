@@ -43,9 +43,12 @@ def _numbers(tensor: torch.Tensor) -> torch.Tensor:
 
 
 class GlobalParameters:
-    """The global parameters (G), which are equal on all replicas, and the current round's work buffers.
+    """This replica's copy of the model weights that all replicas share, called G.
 
-    Both the training thread and the round thread call this object, but never at the same time.
+    Between synchronizations, each replica's own model drifts away from G. A synchronization (a round)
+    averages those changes and updates G. This object also holds the scratch tensors for that work.
+
+    Both the training thread and the background thread call this object, but never at the same time.
 
     Args:
         fragments: the parts of the model, as returned by `fragments_of`.
@@ -79,17 +82,27 @@ class GlobalParameters:
             return torch.zeros(size, dtype=torch.float32, device="cpu", pin_memory=pinned)
 
         self.values = [zeros(size) for size in sizes]
-        """G as one flat tensor per fragment, with the parameters first and then the buffers."""
+        """The shared model weights, as one flat float32 tensor for each part of the model.
+
+        Each tensor holds the parameters first, followed by the buffers.
+        """
         self._lost = [
             zeros(size if any(_numbers(t).dtype.itemsize < 4 for t in f.tensors) else 0)
             for f, size in zip(fragments, sizes, strict=True)
         ]
-        """The rounding error of the model's low-precision values; empty for a float32 fragment."""
+        """What was lost to rounding when float32 results were written into a model such as a bfloat16 one.
+
+        The next synchronization adds this error back, so that small updates do not vanish. The tensor is
+        empty for a part of the model that is all float32.
+        """
         # In the running round, `_own` holds first what this replica sends and later what it merges, and
         # `_mean` holds the mean over the replicas.
         self._own, self._mean = (zeros(max(sizes)) for _ in range(2))
         self._keep = 0.0
-        """The factor by which the pending merge multiplies the local parameters."""
+        """How much of the model's current weights the next `merge` keeps.
+
+        `merge` computes `weights * _keep + _own`. With 0, the weights are overwritten.
+        """
         self._rest: list[torch.Tensor] = []
         """The tensors that are not averaged. A joining replica also receives them."""
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
@@ -109,7 +122,10 @@ class GlobalParameters:
     def _pairs(
         self, fragment: int, flat: torch.Tensor, *, buffers: bool = True
     ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield each tensor of a fragment together with its view into the flat tensor."""
+        """Match the tensors of one part of the model with their slices of `flat`.
+
+        Each pair is a tensor and a view of the same shape, so the caller can copy in either direction.
+        """
         offset = 0
         part = self.fragments[fragment]
         for tensor in part.tensors if buffers else part.parameters:
@@ -166,10 +182,12 @@ class GlobalParameters:
 
     @torch.no_grad()
     def take_buffers(self, fragment: int) -> None:
-        """Take the snapshot of a fragment's buffers, which the forward pass modifies.
+        """Copy the buffers of one part of the model, such as BatchNorm statistics, for averaging.
 
-        A buffer that contains NaN or infinity is reset to its global value. The replica can then still
-        contribute its parameter updates to the round.
+        This runs on the training thread, because the next forward pass would change the buffers.
+
+        A buffer that contains NaN or infinity is reset to its shared value. The replica can then still
+        contribute its parameter updates.
         """
         begin = len(self.fragments[fragment].parameters)
         snapshots, values = self._pairs(fragment, self._own), self._pairs(fragment, self.values[fragment])
@@ -205,7 +223,12 @@ class GlobalParameters:
 
     @torch.no_grad()
     def subtract(self, fragment: int) -> bool:
-        """Convert the snapshot into the pseudo-gradient, and return True if the parameters are finite."""
+        """Compute how far this replica's weights have moved from the shared weights.
+
+        The copied weights are replaced by `shared - copied`, which DiLoCo calls the pseudo-gradient. LocalSGD
+        sends the weights themselves, so it subtracts nothing. Returns False if the parameters contain NaN or
+        infinity.
+        """
         values, lost = self.values[fragment], self._lost[fragment]
         own = self._own[: len(values)]
         own[: len(lost)] += lost
@@ -260,15 +283,22 @@ class GlobalParameters:
 
     @torch.no_grad()
     def skip(self, fragment: int) -> None:
-        """Keep the global parameters and make the merge a no-op, because no replica has an update."""
+        """Handle a synchronization in which no replica has an update to contribute.
+
+        The shared weights stay as they are, and the following `merge` leaves the model unchanged.
+        """
         self._own[: self.values[fragment].numel()].zero_()
         self._keep = 1.0
 
     def _unlearn(self, own: torch.Tensor, values: torch.Tensor, *, sent: bool) -> None:
-        """Subtract the old global parameters from the update that this replica sent, in place.
+        """Do the first half of computing the correction that `merge` adds to the model.
 
-        `values` holds the old global parameters. `own` holds the update, and receives the result. The result
-        plus the new global parameters is the change to apply to the model.
+        The correction is `new shared weights - old shared weights + sent update`. It replaces this replica's
+        own progress with the progress of all replicas. This method computes the last two terms, and the
+        caller adds the first.
+
+        `values` holds the old shared weights. `own` holds what this replica sent, and is overwritten with the
+        result.
         """
         if not sent:
             torch.neg(values, out=own)

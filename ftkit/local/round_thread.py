@@ -34,7 +34,10 @@ PlaceOf = TypeVar("PlaceOf", covariant=True)
 
 
 class Round(Protocol[PlaceOf]):
-    """The operations that make up a round. All of them run on the round thread."""
+    """The work that the background thread does to average the model across the replicas once.
+
+    One such synchronization is called a round. `RoundThread` decides when to call each method.
+    """
 
     def ahead(self) -> int:
         """Return the number of inner steps that this replica has taken since the last round."""
@@ -46,7 +49,10 @@ class Round(Protocol[PlaceOf]):
         """
 
     def asks(self) -> bool:
-        """Return True if this replica needs a round immediately after joining."""
+        """Return True if this replica cannot train until the replicas synchronize.
+
+        For example, a replica that has just joined has no samples assigned yet.
+        """
 
     def copy(self) -> None:
         """Copy the model's current parameters into the snapshot for this round."""
@@ -64,7 +70,10 @@ class Round(Protocol[PlaceOf]):
         """
 
     def apply(self, *, unchanged: bool) -> None:
-        """Update the global parameters. `unchanged` means that no inner step followed the snapshot."""
+        """Update the shared weights with the result of the all-reduce.
+
+        `unchanged` is True if training has been paused since the model's weights were copied.
+        """
 
     def reckon(self) -> None:
         """Hash the global parameters that this round changed, so the next round can detect divergence.
@@ -76,7 +85,10 @@ class Round(Protocol[PlaceOf]):
         """Load the global parameters received from the other replicas."""
 
     def joined(self) -> None:
-        """Record that an attempt to join a quorum has ended, so no transfer is accessing the state."""
+        """Signal that an attempt to join the other replicas is over, whether or not it succeeded.
+
+        No state is being sent or received any more, so the state can be unlocked.
+        """
 
 
 class RoundThread(Generic[Place]):
@@ -93,14 +105,19 @@ class RoundThread(Generic[Place]):
         self._closed = False
         # Only the round thread accesses these fields.
         self._stage = State.RESTING
-        """The stage of the current round, which a change of quorum does not reset.
+        """How far the current synchronization has progressed: RESTING, GATHERING or REDUCING.
 
-        It is RESTING, GATHERING or REDUCING. REDUCING lasts from the snapshot until the commit.
+        REDUCING lasts from the copy of the weights until the commit. The stage is kept when replicas join or
+        fail, so that a retry can use the same copy.
         """
         self._request = Request(snapshot=False)
         """The training thread's request that started the current round."""
         self._healed = self._settled = False
-        """Whether joining the last quorum loaded a peer's state, or applied a pending round."""
+        """What happened while this replica joined the latest quorum.
+
+        `_healed` means that it loaded another replica's state. `_settled` means that it completed an
+        interrupted synchronization.
+        """
         self._is_new = True
         """Whether this replica has not started training yet."""
         self._handing_over = False
@@ -145,9 +162,10 @@ class RoundThread(Generic[Place]):
         self._healed, self._stage = True, State.RESTING
 
     def settle(self) -> bool:
-        """Apply the result of an interrupted round, after learning that its commit vote succeeded.
+        """Complete a synchronization that was interrupted during its commit vote.
 
-        Returns False if no round is waiting to be applied.
+        The manager calls this after learning that the vote did succeed. The result of the all-reduce is then
+        applied to the shared weights. Returns False if there is no result to apply.
         """
         if self._stage is not State.REDUCING:
             return False
@@ -209,14 +227,23 @@ class RoundThread(Generic[Place]):
         return under_way or self._closed or self._must_hand_over() or may_go
 
     def _leave_quorum(self) -> None:
-        """Let training continue while the next quorum forms, and check whether this replica must leave."""
+        """Tell the training thread that the quorum has ended, so that it need not wait for the next one.
+
+        If this replica has been asked to leave the job, also request one last synchronization for each part
+        of the model. Its recent training is then not lost.
+        """
         self._request = self._request._replace(held=self._request.held and self._request.firmly)
         self.handover.tell(self.handover.left)
         if not self._handing_over and self._peers.in_group([self._peers.is_leaving()])[0]:
             self._handing_over, self._asks = True, self._num_fragments
 
     def _join(self) -> None:
-        """Join a quorum, and exchange the replicas' inner step counts and requests for immediate rounds."""
+        """Connect to the other replicas, and retry until that succeeds.
+
+        The replicas then tell each other how many steps they have taken since the last synchronization. They
+        also say whether they need a synchronization right away. The answers are passed to the training
+        thread.
+        """
         while True:
             if self._handing_over:
                 self._peers.leave_within(PARTING_S)

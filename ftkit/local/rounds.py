@@ -43,9 +43,12 @@ class Place:
     members: tuple[str, ...]
     """The participating replicas in rank order; empty if this replica received the state from a peer."""
     inner_steps: int
-    """The job-wide number of inner steps up to this round, not counting extra steps of fast replicas."""
+    """The job's official count of optimizer steps up to this synchronization.
+
+    The count follows the schedule. A fast replica may have taken more steps, which are not counted.
+    """
     scheduled: bool
-    """Whether the round was due according to the schedule on at least one replica."""
+    """Whether this was a regular synchronization, because some replica had taken enough steps for one."""
     asked_for: bool
     """Whether all replicas had requested the round by calling `sync`."""
     sound: bool
@@ -79,19 +82,30 @@ class FragmentRound:
         self.merged = 0
         """The number of rounds merged into the model, counted by the training thread."""
         self.number = 0
-        """The number of committed rounds. It is equal on all replicas and selects the next fragment (L5)."""
+        """How many synchronizations the job has completed.
+
+        All replicas have the same count. They use it to choose the same part of the model to average next
+        (invariant L5).
+        """
         self.inner_steps = 0
         """The job-wide number of inner steps up to the last committed round, according to the schedule."""
         self.schedules: dict[str, Any] = {}
         """The learning rate schedulers' state at an earlier round, saved by the training thread."""
         self.weight = 0
-        """The weight of this replica's snapshot, which is the number of samples or steps in it."""
+        """How much this replica counts in the weighted average.
+
+        It is the number of samples trained on since this part of the model was last averaged. Without ftkit's
+        DataLoader, it is the number of steps.
+        """
         self.scheduled = False
         """Whether the round is due according to the schedule on at least one replica."""
         self.asked_for = False
         """Whether all replicas have requested the round by calling `sync`."""
         self.stream: list[int] = [0, 0]
-        """The identifier (`Dealer.words`) of the data stream that this replica read when the round began."""
+        """A fingerprint of this replica's data settings, taken when the synchronization began.
+
+        The replicas compare fingerprints to check that they read the same data. See `Dealer.words`.
+        """
         self.sound = True
         """Whether this replica's parameters are finite."""
         self._deals = False
@@ -99,11 +113,18 @@ class FragmentRound:
         self._members: tuple[str, ...] = ()
         self._reports: dict[str, Report] = {}
         self._digest = 0
-        """The hash of the values that the last round changed, equal on all replicas (invariant L3)."""
+        """A hash of the shared weights that the last synchronization changed.
+
+        The replicas compare this hash in the next synchronization. Their weights must be bitwise equal
+        (invariant L3).
+        """
         self._differed = False
         self._lock = threading.Lock()
         self._open = False
-        """Whether the lock is held because a state transfer may be reading or writing the state."""
+        """Whether `save` has taken the lock and `joined` has not released it yet.
+
+        During that time, the state may be in transit to or from another replica.
+        """
 
     @property
     def fragment(self) -> int:
@@ -116,7 +137,11 @@ class FragmentRound:
         return Place(self.number, version, self._members, self.inner_steps, *flags, self._dealer.dealt)
 
     def ahead(self) -> int:
-        """Return the number of inner steps since the last round, or 0 if that round is not merged yet."""
+        """Return how many optimizer steps this replica has taken since the last synchronization.
+
+        The training thread resets its counter only when it applies a scheduled synchronization to the model.
+        Until then the counter is stale, so the result is 0.
+        """
         return 0 if self.scheduled and self.merged < self.number else self.since
 
     def asks(self) -> bool:
