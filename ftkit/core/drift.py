@@ -16,12 +16,18 @@ from ftkit.core.model import Quorum
 
 
 class Held(NamedTuple):
-    """A member's report about its state."""
+    """What one replica tells the others when they compare their training states.
+
+    The replicas use these reports to choose the correct state. See `choose`.
+    """
 
     digest: int
     """The hash of its state; 0 if it does not have the newest version."""
     healed_at: int
-    """The step at which it last healed; 0 if it has trained from the start."""
+    """The step at which the replica last copied its state from a peer.
+
+    The value is 0 if the replica has trained from the start.
+    """
 
 
 NOTHING = Held(0, 0)
@@ -72,12 +78,23 @@ class Drift:
         """Compare the members' states every `every` steps; 0 means never."""
         self.every = every
         self.found = False
-        """Whether members with the same version hold different states, and have not healed yet."""
+        """Whether the replicas are known to have diverged.
+
+        Replicas with the same version should hold identical states. The flag is set when their hashes differ.
+        It is cleared once the wrong states have been replaced.
+        """
         self.own_again = False
-        """Whether this member has diverged twice in a row, although it healed after the first time."""
+        """Whether this replica has diverged twice in a row.
+
+        After the first time, the replica received a correct copy of the state. That repair did not last.
+        """
         self._healed_at = 0
         self._drifted_at: int | None = None
-        """The step at which this member healed after diverging; reset after a successful periodic check."""
+        """The step at which this replica's diverged state was replaced with a correct copy, or None.
+
+        The value is used to notice a second divergence. It is reset when a later periodic comparison
+        succeeds.
+        """
 
     def votes(self, step: int, made: Plan, *, finite: bool = True) -> bool:
         """Return whether the commit vote of this step also compares the members' state hashes.
@@ -95,9 +112,10 @@ class Drift:
         return heals or not finite or step % self.every == 0
 
     def must_compare(self, made: Plan) -> bool:
-        """Return whether the members must exchange hashes before any of them heals.
+        """Return whether the replicas must compare state hashes before one copies its state from another.
 
-        They must if a divergence is known, or if a member will receive its state from several sources.
+        There are two cases. In the first, the states are already known to differ. In the second, a replica
+        will receive its state in parts from several peers. Those peers must hold identical states.
         """
         return self.every > 0 and (self.found or (bool(made.healing) and len(made.sources) > 1))
 

@@ -16,7 +16,11 @@ import msgspec
 from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, Run, Ticket, Version
 
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
-"""A part of the job's key space. `epoch`, `abort` and `finished` are single keys, whose name is ""."""
+"""The name of one kind of etcd key of a job.
+
+For example, `members` has one key per running replica. `epoch`, `abort` and `finished` have only one key
+each. Events give the name of such a single key as "".
+"""
 
 
 class Changed(msgspec.Struct, frozen=True):
@@ -27,11 +31,14 @@ class Changed(msgspec.Struct, frozen=True):
     value: object
     """A Record, Ticket, Quorum, Abort, Departed, Control or Finished, depending on the section."""
     revision: int = 0
-    """The mod revision of the key."""
+    """The etcd revision at which the key was last modified."""
 
 
 class Listed(msgspec.Struct, frozen=True):
-    """The keeper has read all keys of a section. A key that is not in `found` no longer exists."""
+    """The event that all etcd keys of one kind have been read.
+
+    `found` is the complete list. A key that was known before and is not in the list no longer exists.
+    """
 
     section: Section
     found: tuple[Changed, ...] = ()
@@ -51,10 +58,10 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
-    """All ranks request the next quorum. They are at a step boundary and have left their previous quorum.
+    """The event that the ranks of this replica group need a new quorum.
 
-    Each rank sends its own request. The keeper merges the requests and passes the result to the state
-    machine.
+    The ranks are between two steps and have left their previous quorum. Each rank sends its own request to
+    the keeper, the group's helper process. The keeper merges the requests into one event.
     """
 
     version: Version
@@ -63,10 +70,10 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     waited: bool = False
     """Whether a rank had been waiting a long time for its peers when the previous quorum ended."""
     left: int = 0
-    """The id of the newest quorum that the ranks were in.
+    """The id of the last quorum that the ranks have left.
 
-    A quorum can be planned in advance as the successor of another quorum. The ranks refuse a successor whose
-    predecessor has this id or a lower id.
+    The id is used to reject outdated quorums. For example, quorum 8 may have been prepared as the successor
+    of quorum 7. If the ranks have already left quorum 7, they do not accept quorum 8.
     """
     salvages: bool = False
     """Whether a background thread made this request, in order to finish the current step in a new quorum.
@@ -82,7 +89,7 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     The rank sends a new request when this set changes.
     """
     trains_since: int | None = None
-    """The step since which the ranks have trained without skipping steps; see `Ticket.trains_since`."""
+    """The step at which the ranks' unbroken stretch of training began; see `Ticket.trains_since`."""
     offered: int | None = None
     """The id of the last quorum that the keeper had offered to the ranks before this request, or None.
 
@@ -132,7 +139,11 @@ class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
 
 
 class Died(msgspec.Struct, frozen=True):
-    """The group is dead: a rank's connection closed without a `Goodbye`, or a rank was declared hung."""
+    """The event that this replica group has died.
+
+    There are two causes. A rank's connection may have closed without a `Goodbye` message, as in a crash. Or a
+    rank may have been declared hung.
+    """
 
     how: str
     version: Version = FRESH
@@ -156,7 +167,7 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     """
     finished: bool = False
     trains_since: int = 0
-    """The step since which the ranks have trained without skipping steps."""
+    """The step at which the ranks' unbroken stretch of training began."""
 
 
 class Frozen(msgspec.Struct, frozen=True):
@@ -179,7 +190,11 @@ class Held(msgspec.Struct, frozen=True):
 
     ticket: Ticket | None
     member: bool = True
-    """False if the last `Hold` deleted the keys, or if the lease was lost and a new lease was granted."""
+    """Whether this replica's key now exists in etcd.
+
+    The value is False after a `Hold` that deleted the keys. It is also False when the etcd lease was lost and
+    replaced, because etcd deletes the keys of an expired lease.
+    """
 
 
 class Vanished(msgspec.Struct, frozen=True):
@@ -211,18 +226,20 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 RankEvent: TypeAlias = Want | Entered | Failed | Leaving | Goodbye
-"""The messages from a rank to its keeper."""
+"""The messages that a rank sends to the keeper, its replica group's helper process."""
 Event: TypeAlias = (
     RankEvent | Listed | Changed | Ready | Died | Frozen | Held | Vanished | ProposalFailed | Silence | Tick
 )
 
 
 class Hold(msgspec.Struct, frozen=True):
-    """A request to store this member's key and its quorum request (ticket) in etcd, under its lease.
+    """A request to write this replica's two keys to etcd.
 
-    A field that is None deletes the corresponding key. The keeper answers with `Held`. The write is
-    conditional on the revisions of both keys, so that a delayed copy of an older `Hold` cannot undo a newer
-    one.
+    `record` announces that the replica is running. `ticket` is its request to join the next quorum. A field
+    that is None deletes its key. Both keys are attached to the replica's etcd lease.
+
+    The keeper process does the write and answers with `Held`. The write checks the revisions of both keys. A
+    delayed copy of an older request therefore cannot undo a newer one.
     """
 
     record: Record | None
@@ -247,7 +264,11 @@ class Depart(msgspec.Struct, frozen=True):
 
 
 class PutAbort(msgspec.Struct, frozen=True):
-    """A request to write `abort` to etcd, unless etcd already has an abort for this or a later quorum."""
+    """A request to announce in etcd that a quorum has ended.
+
+    The other replicas see the announcement and stop training in that quorum. Nothing is written if etcd
+    already announces the end of this quorum or a later one.
+    """
 
     abort: Abort
 
@@ -315,7 +336,10 @@ class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
 
 
 class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
-    """A message that tells the ranks which members have lost their etcd key but are not known to be dead."""
+    """A message that tells the ranks which peers have disappeared from etcd.
+
+    There is no proof that these peers are dead. They may only have lost their connection to etcd.
+    """
 
     quorum_id: int
     names: tuple[str, ...]

@@ -31,7 +31,10 @@ class Activity(NamedTuple):
     asks: bool
     """Whether all training threads are waiting for a quorum."""
     allowed_s: float = 0.0
-    """The seconds for which the current `Manager.section` may keep peers waiting; 0 outside a section."""
+    """How many seconds the current block of the script may run before it can count as a hang.
+
+    A script declares such a block with `Manager.section`. The value is 0 outside such a block.
+    """
 
 
 class Verdict(Enum):
@@ -62,7 +65,11 @@ class HangDetector:
         self._is_awaited = False
 
     def observe(self, activity: Activity, complaint: int, passed_s: float) -> Verdict | None:
-        """Record the activity `passed_s` seconds after the last call, and return what to do, if anything."""
+        """Check the replica group for a hang, and return the action to take, or None.
+
+        Call this method periodically. `passed_s` is the number of seconds since the previous call.
+        `complaint` is the id of the newest quorum in which the group kept its peers waiting, or 0.
+        """
         has_moved, self._progress = activity.progress != self._progress, activity.progress
         is_new, self._complaint = complaint != self._complaint, complaint
         if has_moved or (activity.waits and not self.hangs):

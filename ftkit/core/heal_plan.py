@@ -13,7 +13,11 @@ from ftkit.core.model import FRESH, Quorum, Version
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """One member's role in a quorum."""
+    """What one replica has to do when a quorum starts.
+
+    The plan gives the replica's rank. It also says which replicas are behind, and which replicas send them
+    the training state. Copying the state in this way is called healing.
+    """
 
     quorum_id: int
     replica_rank: int
@@ -27,7 +31,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     heals: bool
     """Whether this member is in `healing`."""
     drifted: tuple[str, ...] = ()
-    """The members that must heal because their state has diverged, although their version is the newest."""
+    """The replicas whose training state turned out to be wrong.
+
+    They are at the newest step, but their state hash differs from the correct one. They receive a copy of the
+    state, like replicas that are behind.
+    """
 
 
 def plan(

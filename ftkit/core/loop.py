@@ -12,7 +12,11 @@ from collections.abc import Sequence
 
 
 class Loop:
-    """The position of one rank in the loop."""
+    """A tracker of which optimizer step of the training loop this rank is at.
+
+    For example, one iteration of a GAN steps the discriminator and then the generator. All replicas must be
+    at the same one of these steps when they average gradients.
+    """
 
     def __init__(self) -> None:
         self.place = 0
@@ -23,28 +27,46 @@ class Loop:
         If so, this rank commits nothing until the next iteration.
         """
         self.is_ahead = False
-        """Whether this rank must wait for another rank of its group that is still in a failed step."""
+        """Whether this rank has to wait for another rank of its replica group.
+
+        The other rank is still inside a step that has failed. This rank has not begun a step.
+        """
         self._has_begun = False
         """Whether the step with the index `place` has begun, even if that step has already failed."""
         self.has_top = False
-        """Whether the script's loop has a known first step. If not, all positions count as equal."""
+        """Whether it is known which optimizer step comes first in an iteration of the training loop.
+
+        Without that knowledge, positions cannot be compared. All replicas then report position 0.
+        """
 
     def begin(self) -> None:
         """Record that a step begins."""
         self._has_begun = True
 
     def end(self, following: int) -> None:
-        """Record that the step has ended, with or without a vote; `following` is the next position."""
+        """Record that the current optimizer step is over, whether or not the replicas voted on it.
+
+        `following` is the index of the next step within the loop iteration. An index of 0 starts a new
+        iteration.
+        """
         self.place, self._has_begun = following, False
         self.astray = self.astray and following > 0
 
     def greeting(self) -> list[int]:
-        """Encode this rank's loop position for a MAX all-reduce over the members; see `met`."""
+        """Return this rank's position in the training loop as two integers.
+
+        The replicas combine the integers with a MAX all-reduce. The second integer is negated, so the result
+        holds both the latest and the earliest position. Pass the result to `met`.
+        """
         position = 2 * self.place + self._has_begun if self.has_top else 0
         return [position, -position]
 
     def met(self, greetings: Sequence[int]) -> None:
-        """Compare the positions of all members after the rendezvous."""
+        """Check whether all replicas are at the same position in the training loop.
+
+        `greetings` is the all-reduced result of `greeting`. If the positions differ, a rank in the middle of
+        an iteration commits nothing more in that iteration.
+        """
         last, first = greetings
         self.astray = last != -first and (self.place > 0 or self._has_begun)
 

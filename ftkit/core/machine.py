@@ -36,7 +36,11 @@ from ftkit.core.seen import ENTER_S, RECORD_GRACE_S, RETRY_S, Repeater, Seen
 
 
 class Member:
-    """The state machine of one replica group; see the module's docstring."""
+    """The logic that decides how one replica group takes part in the job.
+
+    The caller reports events, such as a changed etcd key or the death of a rank. The object answers with etcd
+    writes and with messages for the ranks. The module's docstring lists the states.
+    """
 
     def __init__(self, replica_id: str, incarnation: str, policy: Policy) -> None:
         """Start in the state `absent`."""
@@ -52,9 +56,15 @@ class Member:
         If false, the ranks are joining, and are waiting for the other members to switch to that quorum.
         """
         self.first_version: Version | None = None
-        """The version after the first step that the running quorum committed; None before that step."""
+        """The version of the training state after the first committed step in the current quorum.
+
+        All members of the quorum are known to have reached this version. The value is None before that step.
+        """
         self.following: Quorum | None = None
-        """The planned successor of the running quorum. The ranks may have entered it already."""
+        """The next quorum, if it was prepared while the ranks kept training in the current one.
+
+        The ranks report a switch only afterwards, so they may already be in the next quorum.
+        """
         self._entered: ev.Entered | None = None
         self.want: ev.Want | None = None
         self.leaving = self.was_asked = False
@@ -72,14 +82,21 @@ class Member:
         suspension (I9).
         """
         self._is_past = False
-        """Whether other members have restarted the job, so that this member's quorums are obsolete."""
+        """Whether the other replicas have restarted the job without this replica.
+
+        The quorums that this replica remembers then belong to the old job. They must not be written back to
+        etcd.
+        """
         self._heard = 0
         self._held: tuple[bool, Ticket | None] = (False, None)
         self._occasion = 0
         self._abort: Abort | None = None
         self._proposing = Proposing(replica_id, policy)
         self._over: dict[int, bool] = {}
-        """For each recently ended quorum, by id: whether the other members continued without this member."""
+        """The recent quorums whose end has been announced to the ranks, by quorum id.
+
+        A value is True if the other replicas continued without this replica.
+        """
         self._failed: ev.Failed | None = None
         """The last failure of a quorum that a rank has reported."""
         self._run_of = Run()
@@ -167,7 +184,10 @@ class Member:
         return abort.epoch if abort.epoch > self._waited_in else 0
 
     def _notice_own_keys(self, event: ev.Listed | ev.Changed) -> None:
-        """Rewrite this member's etcd keys if they have vanished, due to an expired lease or data loss."""
+        """Check whether this replica's own key has disappeared from etcd, and schedule a rewrite if so.
+
+        The key disappears when its lease expires or when etcd loses its data.
+        """
         if event.section != "members" or not self._held[0]:
             return
         own = self.seen.members.get(self.replica_id)
@@ -270,7 +290,11 @@ class Member:
     # -- reactions ---------------------------------------------------------------------------------
 
     def _react(self, now: float) -> list[ev.Effect]:
-        """Compare the actual state with the desired state, and collect the effects that close the gap."""
+        """Work out what has to be done now, and return those actions.
+
+        The method compares the current situation with the desired one. For example, it requests an etcd write
+        if this replica's key is not stored yet.
+        """
         self._wake, self._now = None, now
         out = self._out = []
         if self.gone:
@@ -297,9 +321,10 @@ class Member:
         self._wake = when if self._wake is None else min(self._wake, when)
 
     def _emit(self, slot: str, effect: ev.Effect, *, once: bool = False) -> None:
-        """Queue an action (effect) for the caller if it is new or due for a retry, and schedule the retry.
+        """Add an action, such as an etcd write, to the list that the caller will perform.
 
-        `once` disables retries. It is used for messages to the ranks, which cannot get lost.
+        An action that was requested recently is skipped until its retry is due. `slot` names the kind of
+        action. `once` turns retries off. Messages to the ranks use `once`, because they cannot get lost.
         """
         if self._repeat.due(slot, effect, self._now, once=once):
             self._out.append(effect)
@@ -375,7 +400,12 @@ class Member:
         self._offer(quorum)
 
     def _knows_all(self, quorum: Quorum) -> bool:
-        """Return whether the etcd records of all members have arrived; decline the quorum after a timeout."""
+        """Return whether the etcd entries of all members of `quorum` have been received.
+
+        The entries hold the addresses that the ranks connect to. They can arrive later than the quorum
+        itself. If an entry stays missing for too long, a replica that is waiting for a quorum declines this
+        one.
+        """
         unknown = [s.replica_id for s in self.seen.in_doubt(quorum) if not is_live(self.seen, s)]
         if not unknown:
             return True
@@ -436,7 +466,11 @@ class Member:
         return True
 
     def _watch_over(self, running: Quorum) -> None:
-        """Notify the ranks if their current or next quorum has ended, or a member's etcd key is missing."""
+        """Check the current and the next quorum for problems, and tell the ranks about them.
+
+        If a quorum has ended, the ranks must abort their work in it. Otherwise the ranks learn which peers
+        have disappeared from etcd.
+        """
         for quorum in (running, self.following):
             if quorum is None:
                 continue
@@ -456,7 +490,11 @@ class Member:
                 self._doubt(quorum)
 
     def _doubt(self, quorum: Quorum) -> None:
-        """Tell the ranks which members have lost their etcd key but are not known to be dead."""
+        """Tell the ranks which peers have disappeared from etcd.
+
+        Such a peer is not known to be dead, and may still be training. A message is sent only when the list
+        changes.
+        """
         missing = suspects(self.seen, self.replica_id, quorum)
         if missing != self._suspects.get(quorum.id, ()):
             self._suspects[quorum.id] = missing

@@ -40,14 +40,22 @@ class Version(NamedTuple):
 
 
 FRESH = Version(0, 0)
-"""The version of a member that has just built its model."""
+"""The version of a model that has just been built and has not been trained."""
 
 BROKEN = Version(-1, 0)
-"""The version of a partly updated state. It is lower than all others, so no peer heals from it (I5)."""
+"""The version that marks a training state as unusable.
+
+For example, an optimizer step may have failed after updating only some parameters. This version is lower than
+all others. No peer therefore copies such a state (I5).
+"""
 
 
 class Seat(NamedTuple):
-    """One member's entry in a quorum: its identity, and its state version when the quorum was formed."""
+    """One replica's entry in the member list of a quorum.
+
+    `incarnation` identifies one start of the replica, so it changes with each restart. `version` tells how
+    far the replica had trained when the quorum was formed.
+    """
 
     replica_id: str
     incarnation: str
@@ -55,7 +63,11 @@ class Seat(NamedTuple):
 
 
 class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One agreed set of members. `seats` is sorted by replica id, and the index is the replica rank."""
+    """The set of replicas that train together.
+
+    A new quorum with a higher `id` is formed when replicas join or leave. `seats` lists the members, sorted
+    by replica id. A member's index in that list is its replica rank.
+    """
 
     id: int
     seats: tuple[Seat, ...]
@@ -116,7 +128,11 @@ def newest_quorums(by_quorum: Mapping[int, T]) -> dict[int, T]:
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of `members/<replica_id>`: the identity and the addresses of a live member."""
+    """The entry with which a running replica announces itself in etcd.
+
+    The entry tells the other replicas who this replica is and how to connect to it. Its key is
+    `members/<replica_id>`.
+    """
 
     replica_id: str
     incarnation: str
@@ -129,7 +145,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     fingerprint: str = ""
     """A hash of the names, shapes and dtypes of the model's parameters; empty if unknown."""
     cut: str = ""
-    """A hash of the group's sharding layout; empty if all groups must use the same layout."""
+    """A hash of how the replica group shards the model across its ranks.
+
+    Comparing these hashes shows whether two groups shard the model in the same way. The value is empty if the
+    job requires the same layout in all groups.
+    """
     user_data: dict[str, str] = {}
     training: int = 0
     """The zero-based index of the current training, for a script that runs several trainings in sequence."""
@@ -163,13 +183,24 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unreached: tuple[str, ...] = ()
     """The live members whose hosts this member could not reach when the last quorum failed to connect."""
     stood_still: bool = False
-    """Whether the member was suspended for so long that the other members may have trained ahead."""
+    """Whether this replica was suspended for a long time, for example by SIGSTOP.
+
+    The other replicas may have kept training in the meantime. This replica's state may therefore be outdated.
+    """
     trains_since: int | None = None
-    """The step since which the member has trained without skipping steps; None if it has not trained."""
+    """The step at which this replica's unbroken stretch of training began.
+
+    For example, the value is 500 for a replica that joined the job at step 500. The value is None if the
+    replica has not trained yet.
+    """
 
 
 class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The record in etcd that all quorums up to id `epoch` have ended, with the reporter and the reason."""
+    """A notice in etcd that tells the replicas to stop training in a quorum.
+
+    The notice ends the quorum with the id `epoch`, and all older quorums. `by` names the replica that wrote
+    the notice, and `why` gives the reason.
+    """
 
     epoch: int
     by: str = ""
@@ -179,7 +210,12 @@ class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The record in etcd (`departed/<replica_id>`) that one start (incarnation) of a replica has ended."""
+    """A notice in etcd that a replica has exited.
+
+    The notice lets the other replicas tell a dead replica from one that has only lost contact with etcd. A
+    replica can be restarted, so `incarnation` says which of its starts has ended. The key is
+    `departed/<replica_id>`.
+    """
 
     replica_id: str
     incarnation: str
@@ -194,7 +230,10 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     def proves(self, incarnation: str) -> bool:
-        """Return whether this value proves that `incarnation` has ended."""
+        """Return whether this notice shows that a particular start of the replica has ended.
+
+        `incarnation` is the id of that start. A replica gets a new such id each time it is restarted.
+        """
         return incarnation in (self.incarnation, self.earlier)
 
 
@@ -210,11 +249,18 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     training: int = 0
     trains_since: int = 0
-    """The step at which the reporting member began to train without skipping steps."""
+    """The step at which the replica that wrote this record began its unbroken stretch of training.
+
+    For example, the value is 500 for a replica that joined the job at step 500.
+    """
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The identity of the job launch (run) that a process belongs to, as given by the launcher."""
+    """Information about the launch that started this process.
+
+    The same job can be launched more than once. This information tells whether a `Finished` record in etcd
+    comes from this launch or from another one.
+    """
 
     id: str = ""
     """An id that is the same for all members of a run, also after a restart; empty if none is known."""
@@ -242,7 +288,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Control(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of `control/<what>/<replica_id>`: an operator's request, deleted when it is acknowledged."""
+    """An operator's request that a replica leave the job.
+
+    The request is stored in etcd at `control/<what>/<replica_id>`. The replica deletes the key to acknowledge
+    the request.
+    """
 
     what: str
     """Either `drain` or `evict`."""

@@ -22,13 +22,21 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
     rank: int
     size: int
     groups: tuple[range, ...] = ()
-    """The range of plane ranks of each replica group; empty if all groups shard the model identically."""
+    """For each replica group, the rank numbers that its processes have in this set.
+
+    For example, groups of two and three processes give `range(0, 2)` and `range(2, 5)`. The tuple is empty if
+    all groups shard the model in the same way.
+    """
     group: int = 0
     """The index of this rank's group in `groups`."""
 
     @property
     def speaks(self) -> bool:
-        """Whether this rank represents its group in operations that need only one rank of each group."""
+        """Whether this rank acts on behalf of its whole replica group.
+
+        Some operations need only one rank from each group. If the set contains several ranks of a group, the
+        first of them takes that role.
+        """
         return not self.groups or self.rank == self.groups[self.group].start
 
 

@@ -12,16 +12,16 @@ from ftkit.core.model import Policy, Quorum, Seat, Ticket, Version
 from ftkit.core.quorum import Propose, View, Wait, describe, is_live, next_id, obituary, standing_ticket
 
 UNSEEN_S = 1.0
-"""The seconds for which a joining replica's etcd key may be missing before the replica is dropped.
+"""How many seconds a joining replica may be missing from etcd before it loses its place.
 
-The delay allows for a lagging etcd watch.
+The replica may be fine, because news of its etcd key can arrive late.
 """
 
 
 PAUSE_S = 1.0
-"""The minimum age of a quorum, in seconds, before more replicas may join.
+"""How many seconds a quorum trains before more replicas may join.
 
-The pause makes replicas join in batches.
+Replicas that arrive during this pause are then admitted together, in one change of quorum.
 """
 
 
@@ -85,10 +85,12 @@ def _leaves(view: View, seat: Seat) -> bool:
 def _newcomers(
     view: View, asking: dict[str, Ticket], staying: list[Seat], policy: Policy, now: float, begun: float
 ) -> tuple[list[Seat], float | None]:
-    """Return the replicas that may join now, and when to check again.
+    """Choose the waiting replicas that may join the running job now.
 
-    Replicas that join or leave at about the same time are handled together. A replica that cannot reach a
-    member is not admitted, because the members would wait for it in vain (I6).
+    Return their entries for the next quorum, and the time at which to check again, if any. Requests are
+    collected for a short time, so that one change of quorum serves several of them.
+
+    A replica that cannot reach a current member is not admitted. The members would wait for it in vain (I6).
     """
     members = {s.replica_id for s in staying}
     able = {r: t for r, t in asking.items() if t.leaving or not members & set(t.unreached)}

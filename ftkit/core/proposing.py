@@ -18,11 +18,18 @@ from ftkit.core.seen import Seen
 AtWork = tuple[Quorum, Version]
 
 PROPOSE_STAGGER_S = 0.1
-"""The delay in seconds between one proposer's attempt to write a quorum and the next backup's attempt."""
+"""The seconds by which the replicas stagger their attempts to write the next quorum to etcd.
+
+The first replica writes at once. Each backup waits this much longer than the one before it.
+"""
 
 
 class Proposing:
-    """One member's role in forming quorums."""
+    """The logic with which one replica decides to write the next quorum to etcd.
+
+    The replica first checks whether a quorum may form. It then waits for its turn, because other replicas may
+    write the same quorum.
+    """
 
     def __init__(self, replica_id: str, policy: Policy) -> None:
         """Start without a pending proposal."""

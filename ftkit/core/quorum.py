@@ -18,11 +18,18 @@ from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, 
 NUM_PROPOSERS = 3
 
 MAX_ABSENT = 100
-"""The maximum number of absent members that one etcd transaction checks; etcd allows 128 conditions."""
+"""The most replicas that one etcd transaction checks for being absent.
+
+A new quorum may drop replicas that have disappeared from etcd. The transaction that writes the quorum checks
+that they have not come back. etcd allows only 128 conditions per transaction.
+"""
 
 
 class View(msgspec.Struct, kw_only=True):
-    """A keeper's cached view of its job's keys. `Seen` keeps it up to date, and the rules only read it."""
+    """A local copy of the job's etcd keys, from which the next quorum is decided.
+
+    The functions in this module only read the copy. The subclass `Seen` keeps it up to date.
+    """
 
     members: dict[str, Record] = {}
     tickets: dict[str, Ticket] = {}
@@ -30,16 +37,27 @@ class View(msgspec.Struct, kw_only=True):
     quorum: Quorum | None = None
     finished: Finished | None = None
     tickets_seen: dict[str, float] = {}
-    """The time at which each valid quorum request (ticket) was first seen, by the caller's clock."""
-    gone_since: dict[str, float] = {}
-    """The time since which each missing member of `quorum` has been missing, by the caller's clock."""
-    behind: set[str] = set()
-    """The members whose cached etcd record may be outdated.
+    """For each replica that is asking for a new quorum, the time at which its request was first seen.
 
-    Such a record may describe an earlier start of the replica than the start that `quorum` lists.
+    The times come from the caller's clock. Timeouts are measured from them.
+    """
+    gone_since: dict[str, float] = {}
+    """For each quorum member that has disappeared from etcd, the time at which that was first noticed.
+
+    The times come from the caller's clock.
+    """
+    behind: set[str] = set()
+    """The replicas whose entry in this local copy may be outdated.
+
+    For example, a replica restarts and joins a quorum. The quorum can arrive from etcd before the replica's
+    new entry does. The old entry must not be mistaken for proof of another restart.
     """
     emptied: bool = False
-    """Whether etcd has lost the newest quorum that was seen, and perhaps later quorums (I9)."""
+    """Whether etcd has lost data (I9).
+
+    The sign is that the quorum in etcd is missing, or is older than one that was seen before. Later quorums
+    that were never seen here may have been lost too.
+    """
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +94,11 @@ def is_live(view: View, seat: Seat) -> bool:
 
 
 def standing_ticket(view: View, replica_id: str) -> Ticket | None:
-    """Return a live member's pending request (ticket) for a new quorum, or None if it has none."""
+    """Return the request with which a replica is asking for a new quorum, or None.
+
+    Outdated requests are ignored. A request is outdated if the replica has since disappeared or restarted. It
+    is also outdated if the requested quorum has already formed.
+    """
     ticket, record = view.tickets.get(replica_id), view.members.get(replica_id)
     if ticket is None or record is None or ticket.incarnation != record.incarnation:
         return None
@@ -183,7 +205,11 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
 
 
 def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy: Policy) -> list[str]:
-    """Choose the members of the next quorum. Current members come first, and spares are excluded."""
+    """Choose which of the waiting replicas get into the next quorum.
+
+    Members of the current quorum come first, and new replicas follow. Replicas beyond `max_replicas` are left
+    out and wait as spares.
+    """
     # A member that refuses joiners has a step to salvage, which is impossible if too few members remain.
     shrink = len(old) >= policy.min_replicas and any(candidates[r].shrink_only for r in old)
     newcomers = [] if shrink else sorted(set(candidates) - set(old))
@@ -293,10 +319,11 @@ def _wait_to_lead(
 
 
 def _wait_for_expected(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:
-    """Delay the first quorum of a run for the missing replicas, but at most for `start_timeout` (I12).
+    """Decide whether the first quorum of a run should wait for more replicas (I12).
 
-    A replica that trained alone would hold the only copy of the state, and would make steps with a smaller
-    batch than the job was planned for.
+    The job expects `expected_replicas` replicas, and waits for them for at most `start_timeout` seconds. A
+    replica that started alone would hold the only copy of the training state. It would also train with a
+    smaller global batch than planned.
     """
     until = min(view.tickets_seen.get(r, now) for r in chosen) + policy.start_timeout
     if now >= until:
@@ -306,7 +333,11 @@ def _wait_for_expected(view: View, chosen: list[str], policy: Policy, now: float
 
 
 def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:
-    """Give replica groups that start together the time to enter the first quorum together."""
+    """Decide whether the first quorum should wait a moment for more replica groups.
+
+    Groups that are launched together become ready at slightly different times. A wait of `gather_window`
+    seconds lets them all enter the same quorum.
+    """
     seen = sorted(view.tickets_seen.get(r, now) for r in chosen)
     until = seen[max(policy.min_replicas, 1) - 1] + policy.gather_window
     late = [r for r in view.members if r not in view.tickets]
@@ -318,7 +349,11 @@ def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -
 
 
 def next_id(view: View, tickets: Iterable[Ticket]) -> int:
-    """Return an id for the next quorum that exceeds every id known to the requesting members (rule 6)."""
+    """Return the id for the next quorum.
+
+    `tickets` holds the replicas' requests for that quorum. Each request shows which ids its replica has
+    already seen. The new id is higher than all of them (rule 6).
+    """
     return max(quorum_id(view), *(max(t.version.epoch, t.epoch - 1) for t in tickets), 0) + 1
 
 
@@ -331,7 +366,7 @@ def describe(before: set[str], after: set[str], joined: set[str] | None = None) 
 
 
 def _names(replica_ids: Collection[str]) -> str:
-    """Join the first few names, and add the number of remaining names."""
+    """Format replica ids for a message, for example as `a, b, c, d and 3 more`."""
     shown = heapq.nsmallest(4, replica_ids)
     more = len(replica_ids) - len(shown)
     return ", ".join(shown) + (f" and {more} more" if more else "")

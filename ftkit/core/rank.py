@@ -28,19 +28,23 @@ This lets the other members continue without losing a step.
 """
 
 ALL_LEAVE = 1 << 60
-"""The placeholder that a leaving member sends as the next quorum id in the commit vote.
+"""A special value with which a replica says in the commit vote that it wants to leave the job.
 
-If all members send this value, they can all leave at once.
+The value takes the place of the next quorum's id. If all replicas send it, they can all leave at once.
 """
 
 SERVES_AGAIN = 100
-"""The number of steps for which a member refuses joining replicas after it failed to send its state."""
+"""How many steps a replica waits before it lets new replicas join again.
+
+The wait begins when sending the training state to a new replica has failed.
+"""
 
 OTHERS = 3
-"""The factor on `max_retries` that gives the limit for consecutive failures of any origin.
+"""A multiplier for `max_retries`, which limits how many failures in a row a rank tolerates.
 
-A rank gives up when it exceeds that limit. For failures that the rank itself caused, the limit is just
-`max_retries`. Failures that can be attributed to one particular peer do not count (I13).
+A rank tolerates `max_retries` failures that it caused itself. It tolerates `OTHERS * max_retries` failures in
+total. Beyond either limit, the rank gives up. Failures that are clearly the fault of one peer do not count
+(I13).
 """
 
 FINISHED = "finished"
@@ -65,7 +69,11 @@ class Phase(Enum):
 
 
 class Rank:
-    """The state of one rank; see the module's docstring."""
+    """The progress of one training process through the fault tolerance protocol.
+
+    `phase` tells the caller what to do next, such as connecting to peers or computing gradients. The caller
+    does that and reports the result by calling a method. See the module's docstring.
+    """
 
     def __init__(
         self,
@@ -91,21 +99,33 @@ class Rank:
         self.phase = Phase.OUT
         self.version = FRESH
         self.trains_since: int | None = None
-        """The step since which this rank has trained without skipping steps; None before its first quorum."""
+        """The step at which this rank's unbroken stretch of training began.
+
+        For example, the value is 500 for a rank that joined the job at step 500. The value is None before the
+        rank's first quorum.
+        """
         self._last_step = 0
         """The last step that this rank reached.
 
         A failed update or heal invalidates `version`, but leaves this value unchanged.
         """
         self.outlasts_writer = False
-        """Whether this member has trained longer than the first member, which writes the checkpoints."""
+        """Whether this replica has been training for longer than the replica that writes the checkpoints.
+
+        The checkpoints are written by the first member of the quorum. That member may have joined the job
+        late.
+        """
         self.holds_result = False
         """Whether the job has finished, and this rank was present at its last step."""
         self.quorum: Quorum | None = None
         self.following: Quorum | None = None
         """The planned next quorum. The members enter it at the first commit vote where all are ready."""
         self.plan: Plan | None = None
-        """This member's role in the quorum of the last rendezvous."""
+        """The outcome of the last rendezvous with the other replicas.
+
+        The plan gives this replica's rank. It also says which replicas must copy the training state, and from
+        whom.
+        """
         self.error = ""
         """The reason why the current quorum has ended; empty while the quorum is healthy."""
         self.error_is_own = False
@@ -114,23 +134,41 @@ class Rank:
         self.left_out = False
         """Whether the other members have continued without this group."""
         self.resumes = False
-        """Whether this rank is changing quorums in mid-step, and will all-reduce its gradients again."""
+        """Whether this rank is trying to finish a step that a failure has interrupted.
+
+        The rank keeps its gradients and moves to a new quorum. It then repeats the all-reduce there.
+        """
         self.leaving = ""
         """The reason why this group is leaving; empty if it is not."""
         self.loop = Loop()
         self.joins = False
-        """Whether this rank is joining, and waits for the other members to leave their previous quorum."""
+        """Whether this rank is a newcomer that is waiting for the other replicas.
+
+        Those replicas are still training in their previous quorum. They switch to the new quorum at the end
+        of a step.
+        """
         self.planned = False
-        """Whether the other members have entered a planned quorum without this group."""
+        """Whether this replica group is leaving the job in an orderly way.
+
+        The replicas agreed on the departure in a commit vote, so no step is lost.
+        """
         self.rests = False
-        """Whether no step is in progress or about to start, so that losing the quorum is not a failure."""
+        """Whether the replicas are training on their own, between two synchronizations.
+
+        This happens in LocalSGD and DiLoCo. No shared step is running or about to start. Losing the quorum at
+        such a time does not count as a failure.
+        """
         self.question = 0
         """The sequence number of a collective that this rank must repeat, or 0 if there is none.
 
         The collective ran between two steps, and failed because a peer died.
         """
         self.all_ask = False
-        """Whether all members of the last rendezvous must repeat the same collective."""
+        """Whether all replicas have to repeat the same collective.
+
+        A collective between two steps fails if a peer dies. At the next rendezvous, the replicas compare
+        which collective each of them was in.
+        """
         self._serves_from = 0
         """The first step at which replicas may join again, after this member failed to send its state."""
         self.gave_up = ""
@@ -144,12 +182,18 @@ class Rank:
         """
         self.failed = ""
         self._left = 0
-        """The id of the newest quorum that this rank was in.
+        """The id of the last quorum that this rank has left.
 
-        The rank refuses a planned quorum whose predecessor has this id or a lower id.
+        The id is used to reject outdated offers. For example, quorum 8 may have been prepared as the
+        successor of quorum 7. If the rank has already left quorum 7, it does not accept quorum 8.
         """
         self._void = 0
-        """Offered quorums up to this id are ignored, because another rank of the group has left them."""
+        """The highest quorum id that this rank must not enter any more.
+
+        The ranks of a replica group receive a new quorum at slightly different times. One rank may have
+        entered and left a quorum before another rank hears of it. The late rank must then skip that quorum
+        too.
+        """
         self._next: Quorum | None = None
         """The quorum that this rank has voted to enter."""
         self._all_leave = False
@@ -203,10 +247,10 @@ class Rank:
         return True
 
     def must_meet(self, following: Quorum) -> bool:
-        """Return whether the current quorum ends if the planned next quorum `following` fails to connect.
+        """Return whether a failure to connect to the next quorum must also end the current quorum.
 
-        The result is false if `following` includes joining replicas. Those replicas will request a quorum
-        again.
+        `following` is the next quorum. The answer is True if it contains only current members. The answer is
+        False if it adds new replicas. Training then goes on, and the new replicas ask to join again.
         """
         inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
         return all(seat[:2] in inside for seat in following.seats)
@@ -247,7 +291,11 @@ class Rank:
         return [*words, *since, int(self.drift.found), int(self.has_waited), *self.loop.group_status()]
 
     def apply_group_status(self, words: Sequence[int], now: float) -> None:
-        """Apply the status of the group: a quorum or step that has failed for one rank has failed for all."""
+        """Update this rank with the combined status of all ranks in its replica group.
+
+        `words` is the all-reduced result of `group_status`. The ranks of a group must act together. If a step
+        or a quorum has failed for one rank, it therefore fails for all of them.
+        """
         over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, waited, *loop = (
             words
         )
@@ -282,7 +330,11 @@ class Rank:
             self.phase = Phase.LEAVING
 
     def leaves_now(self, now: float) -> bool:
-        """Return whether this group should leave now, instead of waiting for a quorum to form without it."""
+        """Return whether a replica group that wants to leave should stop waiting and go.
+
+        The group normally keeps training until the other replicas have a quorum without it. It waits for at
+        most `LEAVE_S` seconds. The only member of a quorum does not wait at all.
+        """
         if not self.leaving or self.quorum is None:
             return False
         return len(self.quorum.seats) == 1 or now >= self._leaving_since + LEAVE_S
@@ -336,7 +388,11 @@ class Rank:
         return self.has_waited or has_changed or any(seat.version < newest for seat in seats)
 
     def want(self, *, offered: int, unreached: tuple[str, ...] = ()) -> Want:
-        """Build the request for a new quorum. `offered` is the id of the keeper's last offered quorum."""
+        """Build the message with which this rank asks for a new quorum.
+
+        The message goes to the keeper, the helper process that talks to etcd for this replica group.
+        `offered` is the id of the last quorum that the keeper has offered to this rank.
+        """
         return Want(
             version=self.version,
             failed=self.failed,
@@ -351,9 +407,10 @@ class Rank:
         )
 
     def greeting(self) -> list[int]:
-        """Encode this rank's version and loop position for the MAX all-reduce that starts a new quorum.
+        """Return the integers that this rank shares with the other replicas when a new quorum starts.
 
-        Pass the reduced values to `met`.
+        They describe how far the rank has trained and where it is in the training loop. The caller combines
+        them with a MAX all-reduce, and passes the result to `met`.
         """
         assert self.quorum is not None, "the rank is in a quorum"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
@@ -364,7 +421,12 @@ class Rank:
         return numbers
 
     def met(self, greetings: Sequence[int]) -> Plan:
-        """Finish the rendezvous, and decide whether to continue the current step, heal, or begin a step."""
+        """Decide what to do after connecting to the other replicas of a new quorum.
+
+        `greetings` is the all-reduced result of `greeting`. The rank may continue an interrupted step or
+        begin a new one. If a replica is behind, the training state is copied to it first. The returned plan
+        says who sends and who receives.
+        """
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = False
         lost, differ, last, first, *numbers = greetings
@@ -424,7 +486,11 @@ class Rank:
             self.fail(f"the job has finished at step {final}")
 
     def _settle(self) -> None:
-        """Choose the next phase after a rendezvous: compare state hashes, heal, or begin a step."""
+        """Choose what this rank does next after connecting to a new quorum.
+
+        If the replicas have to compare state hashes, that comes first. Otherwise the training state is copied
+        to any replica that is behind. If no replica is behind, a step can begin.
+        """
         assert self.plan is not None, "the rendezvous has succeeded"
         if self.drift.must_compare(self.plan):
             self.phase = Phase.COMPARING
@@ -461,16 +527,21 @@ class Rank:
         return self.trains_since is not None or not self.plan.heals  # a checkpoint is not the live state
 
     def holding(self, digest: int) -> list[int]:
-        """Encode this member's state hash for a MAX all-reduce over the members; see `compared`.
+        """Return the integers with which this replica shares the hash of its training state.
 
-        `digest` is the hash of the whole group's state. It is sent only if that state is up to date.
+        `digest` is the hash of the whole replica group's state. A replica that is behind sends zeros instead.
+        The caller combines the integers with a MAX all-reduce, and passes the result to `compared`.
         """
         assert self.quorum is not None, "there are members"
         own = self.drift.held(digest) if self.is_up_to_date else NOTHING
         return [n for s in self.quorum.seats for n in (own if s.replica_id == self.replica_id else NOTHING)]
 
     def compared(self, numbers: Sequence[int]) -> Plan:
-        """Evaluate the members' hashes. A member that has diverged heals like a member that is behind."""
+        """Find the replicas whose training state is wrong, and return an updated plan.
+
+        `numbers` is the all-reduced result of `holding`. A replica with a wrong hash gets a correct copy of
+        the state from its peers, just like a replica that is behind.
+        """
         assert self.quorum is not None, "there are members"
         assert self.plan is not None, "the rendezvous has succeeded"
         held = [Held(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
@@ -480,7 +551,10 @@ class Rank:
         return made
 
     def begin_heal(self) -> None:
-        """Mark the state as partly written until the heal has completed (I5)."""
+        """Record that this rank starts to overwrite its training state with a copy from its peers.
+
+        The transfer may fail halfway. The state therefore counts as unusable until `end_heal` is called (I5).
+        """
         self.version = BROKEN
 
     def end_heal(self) -> None:
@@ -583,7 +657,11 @@ class Rank:
         self._go_on()
 
     def broke(self, why: str) -> None:
-        """Record that the update was applied only in part, so that this rank must heal (I5)."""
+        """Record that the optimizer update has failed halfway.
+
+        Only a part of the training state may have been updated. The rank must now copy the state from a peer
+        (I5).
+        """
         self.version = BROKEN
         if self._next is None:
             self.fail(f"the update failed halfway: {why}", own=True)

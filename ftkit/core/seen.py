@@ -27,14 +27,17 @@ The keys may arrive later than the quorum, because etcd watches can lag.
 """
 
 ENTER_S = 0.05
-"""The seconds for which a joining replica keeps waiting in a planned quorum that was just replaced.
+"""How many seconds a joining replica waits before it gives up on a quorum that was just replaced.
 
-During that time, the other members may still be entering the replaced quorum.
+The other replicas may be switching to that quorum at this very moment. The short wait lets them arrive.
 """
 
 
 class Seen(View):
-    """The job's keys as the watches have reported them, with the times at which they were first seen."""
+    """A local copy of the job's etcd keys, kept up to date by etcd watches.
+
+    The copy also records when each change was first noticed. Timeouts are measured from those times.
+    """
 
     control: dict[str, Control] = field(default_factory=dict)
     quorum_revision: int = 0
@@ -45,15 +48,22 @@ class Seen(View):
     listed: set[str] = field(default_factory=set)
     _highest: int = 0
     _revisions: dict[str, int] = field(default_factory=dict)
-    """The mod revision of each member key."""
+    """For each replica, the etcd revision at which its key was last modified."""
     _last: dict[str, str] = field(default_factory=dict)
     """The last known incarnation of each member. An incarnation identifies one start of a replica."""
     _past: set[tuple[str, str]] = field(default_factory=set)
-    """The earlier starts (incarnations) of replicas that have since been restarted."""
+    """The starts of replicas that are known to be over, as pairs of replica id and start id (incarnation).
+
+    A pair is added when the replica shows up in etcd with a new start id.
+    """
     _seats: dict[str, Seat] = field(default_factory=dict)
     """The members' entries in the current quorum, by replica id."""
     _salvaging: set[str] = field(default_factory=set)
-    """The members whose last quorum request was made to finish a step after a peer had failed."""
+    """The replicas that have asked for a new quorum in the middle of a step.
+
+    A peer has failed, and these replicas want to finish the step in the new quorum. Their training scripts
+    may still be computing.
+    """
 
     def absorb(self, event: ev.Listed | ev.Changed, now: float) -> None:
         """Update the cache from a full listing of etcd keys, or from a change to one key.
@@ -119,7 +129,11 @@ class Seen(View):
             self._look_at(name, now)
 
     def _look_at(self, name: str, now: float) -> None:
-        """Update the times at which a member requested a quorum and at which its etcd key went missing."""
+        """Update the two timers of the replica `name`.
+
+        One timer measures how long the replica has been asking for a new quorum. The other measures how long
+        the replica has been missing from etcd.
+        """
         ticket = standing_ticket(self, name)
         if ticket is not None and ticket.salvages:
             self._salvaging.add(name)
@@ -166,7 +180,10 @@ class Seen(View):
         self.tickets_seen.clear()
 
     def restart_clocks(self, now: float) -> None:
-        """Restart all timers, because the keys may have changed while the view was stale."""
+        """Restart the timers that measure how long replicas have been waiting or missing.
+
+        This is needed after etcd was unreachable. The keys may have changed unnoticed during that time.
+        """
         self.tickets_seen.clear()
         self.gone_since.clear()
         self._look_at_all(now)
@@ -197,10 +214,10 @@ class Seen(View):
         return seat.incarnation if holds and seat is not None and seat.incarnation != incarnation else ""
 
     def in_doubt(self, quorum: Quorum) -> list[Seat]:
-        """Return the entries (seats) of the quorum's members that may be missing or dead, in rank order.
+        """Return the members of `quorum` that the caller should check for being missing or dead.
 
-        For the current quorum, the cache narrows these down to a few members. For any other quorum, all
-        members are returned.
+        For the current quorum, the cache already knows the few candidates. For any other quorum, all members
+        are returned. The result is in rank order.
         """
         if not self.is_current(quorum):
             return list(quorum.seats)
@@ -209,7 +226,11 @@ class Seen(View):
 
 
 def _date(times: dict[str, float], name: str, holds: bool, now: float) -> None:
-    """Record since when a condition has held, or remove the entry if it does not hold."""
+    """Start or clear the timer `times[name]`.
+
+    If `holds` is true, the timer starts at `now`. A timer that is already running keeps its start time. If
+    `holds` is false, the timer is removed.
+    """
     if holds:
         times.setdefault(name, now)
     else:

@@ -15,11 +15,18 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     commit: bool
     next: int
-    """The id of the quorum that all members are ready to enter, or the current id if they disagree."""
+    """The id of the quorum in which the next step runs.
+
+    The replicas switch to a new quorum only if all of them voted for the same one. Otherwise this is the id
+    of the current quorum.
+    """
     why: str = ""
     """The reason why the step is not committed."""
     differ: bool = False
-    """Whether members with the same version hold different states."""
+    """Whether the vote failed because the replicas' state hashes differ.
+
+    The replicas are at the same step, so their training states should have been identical.
+    """
 
 
 def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, taken: int = 0) -> list[int]:
@@ -36,7 +43,11 @@ def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, t
 
 
 def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Verdict:
-    """Derive the verdict from the reduced ballots. All members derive the same verdict."""
+    """Decide from the all-reduced votes whether the step is committed.
+
+    `reduced` is the element-wise maximum of what `ballot` returned on each replica. All replicas see the same
+    numbers, so they all reach the same decision.
+    """
     not_ok, next_max, next_min, step_max, step_min, quorum_max, quorum_min, *more = reduced
     digest_max, digest_min, taken_max, taken_min = more
     why, differ = "", False

@@ -56,14 +56,22 @@ class Snapshot(Summary, frozen=True, kw_only=True):
 
 
 class Board:
-    """The known state of a job. This class is not thread-safe."""
+    """The dashboard's copy of a job's etcd keys, with the recent events and step rates.
+
+    The caller passes in changes from etcd, and calls `snapshot` to get the data to display. This class is not
+    thread-safe.
+    """
 
     def __init__(self, job: str, policy: Policy) -> None:
         self.timeline = Timeline(job)
         self._name = job
         self._keys = JobKeys(job)
         self.range = (self._keys.prefix, self._keys.timeline)
-        """The key range to watch. It excludes the quorum history, which sorts last and can be large."""
+        """The range of etcd keys that the dashboard watches.
+
+        The history of past quorums is left out, because it can be large. Its keys sort last, so the range
+        simply ends before them.
+        """
         self._policy = policy
         self._dater = Dater()
         self._moments: deque[Moment] = deque(maxlen=NUM_MOMENTS)
@@ -83,7 +91,10 @@ class Board:
         self._tell(moments, wall)
 
     def changed(self, changes: Iterable[WatchEvent], wall: float) -> None:
-        """Apply key changes in order."""
+        """Update the board with changes that an etcd watch has reported, in their order.
+
+        `wall` is the current Unix time.
+        """
         for change in changes:
             self._tell(self.timeline.changed(change.key, change.value), wall)
 
@@ -143,7 +154,11 @@ class Board:
 
 
 def _short(value: Any) -> Any:
-    """Truncate a string or tuple from a report to the display limits."""
+    """Shorten a value so that it fits on the dashboard.
+
+    A long string is cut off. A long tuple keeps its first items, followed by a text such as "and 5 more".
+    Other values are returned unchanged.
+    """
     if isinstance(value, tuple):
         more = len(value) - NUM_LISTED
         return (*map(clip, value[:NUM_LISTED]), *([f"and {more} more"] if more > 0 else []))

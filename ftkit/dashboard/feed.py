@@ -37,7 +37,10 @@ class Feed:
         self._etcd = etcd
         self._board = Board(job, policy)
         self._lock = threading.Lock()
-        """The lock that protects the board, which the watch thread modifies."""
+        """The lock for `_board`, the local copy of the job's state.
+
+        The thread that watches etcd updates the copy while other threads read it.
+        """
         self._was_read = threading.Event()
         self._trouble: tuple[float, Exception] | None = None
         """The time at which the watch started failing, and its latest error."""
@@ -49,7 +52,11 @@ class Feed:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the watch without joining its thread, which would take seconds during an etcd outage."""
+        """Stop watching etcd.
+
+        This method does not wait for the watching thread to end. During an etcd outage, that would take
+        seconds.
+        """
         self._watch.close(wait=False)
 
     def snapshot(self) -> Snapshot | None:

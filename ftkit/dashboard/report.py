@@ -41,7 +41,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0
     incarnation: str = ""
     entered_with: str = ""
-    """The state version with which the group entered the current quorum."""
+    """How far the group had trained when it entered the current quorum.
+
+    The format is `<quorum id>-<step>`, for example `3-120`.
+    """
     step: int | None = None
     """The step that the quorum has reached.
 
@@ -58,11 +61,17 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     wait_s: float | None = None
     bytes_healed: int | None = None
     inner_steps: int | None = None
-    """The number of inner optimizer steps in local training (DiLoCo or LocalSGD); `step` counts rounds."""
+    """The number of local optimizer steps in DiLoCo or LocalSGD.
+
+    With these algorithms, the field `step` counts the synchronizations between replicas instead.
+    """
     inner_steps_per_s: float | None = None
     phase: str = ""
     section: str = ""
-    """The name of the `Manager.section` that the script is in."""
+    """The name of the block of code that the script is running.
+
+    A script names a block with `Manager.section`.
+    """
     spare: bool = False
     """Whether the group is on standby because the quorum already has `max_replicas` members."""
     heals_from: tuple[str, ...] = ()
@@ -90,7 +99,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the job uses local training (DiLoCo or LocalSGD), in which case `step` counts rounds."""
     departed: tuple[str, ...]
     requests: tuple[str, ...]
-    """Operators' requests that have not been acknowledged."""
+    """The operators' requests to drain or evict a replica that the replica has not acknowledged yet."""
     broken: tuple[str, ...]
 
 
@@ -116,10 +125,11 @@ class Dater:
         self._first = True
 
     def view(self, job: Job, policy: Policy, now: float) -> View:
-        """Return the `View` of the job that the quorum function `decide` takes as input.
+        """Convert the job's etcd keys into the input of `decide`, the function that forms quorums.
 
-        On the first call, the age of the existing join requests is unknown. Those requests are treated as if
-        they had already waited for the whole `gather_window`.
+        `decide` needs to know how long each request to join has been waiting. On the first call, that time is
+        unknown. The existing requests are then treated as if they had already waited for the whole
+        `gather_window`.
         """
         bare = View(
             members=job.members,
@@ -198,7 +208,10 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
 
 
 def _why_stalled(job: Job, quorum: Quorum) -> str:
-    """Return a message if the quorum has committed no step within the job's `timeout`, or else ""."""
+    """Return a message if training is stuck, or "" if it is not.
+
+    Training is stuck if no step was committed within the job's `timeout`.
+    """
     found = [(seat, job.stats.get(seat.replica_id)) for seat in quorum.seats]
     known = [stats for seat, stats in found if stats is not None and stats.incarnation == seat.incarnation]
     newest = max(((stats.epoch, stats.step) for stats in known), default=None)
@@ -223,7 +236,10 @@ def _hang(job: Job, replica_id: str) -> str:
 
 
 def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
-    """Return why no step can commit in the current quorum, or "" if all of its members are training."""
+    """Explain why the current quorum cannot train.
+
+    For example, the quorum was aborted or has lost a member. Return "" if all members are training.
+    """
     if quorum is None:
         return "no quorum yet"
     if job.abort is not None and job.abort.epoch >= quorum.id:
@@ -340,7 +356,11 @@ def _member(
 
 
 def _end(job: Job, seat: Seat) -> tuple[str, str]:
-    """Return the state and a note for a quorum member that is no longer live."""
+    """Describe a quorum member whose process has disappeared from etcd.
+
+    Return a status and a note for the user. The status is `gone` if the process is known to have ended, and
+    `hung` if it was removed for hanging. Otherwise the status is `suspect`.
+    """
     gone = job.departed.get(seat.replica_id)
     if gone is not None and gone.proves(seat.incarnation):
         return "gone", f"gone: {gone.how or 'ended'}"
@@ -354,7 +374,10 @@ def _end(job: Job, seat: Seat) -> tuple[str, str]:
 def _standing(
     job: Job, view: View, replica_id: str, *, inside: bool, heals: bool, full: bool
 ) -> tuple[str, str]:
-    """Return the state and an optional note for a live group."""
+    """Describe what a running replica group is doing.
+
+    Return a status, such as `starting` or `waiting`, and a note for the user. The note may be empty.
+    """
     asked = [what for what in ("drain", "evict") if f"{what}/{replica_id}" in job.control]
     ticket = standing_ticket(view, replica_id)
     if ticket is None:

@@ -40,7 +40,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     time in the past.
     """
     earlier: bool = False
-    """Whether the event happened before the watch began."""
+    """Whether the event had already happened when ftkit began to watch the job in etcd."""
 
     def stamped(self, now: float) -> Moment:
         """Return the event with a missing time set to `now`.
@@ -51,7 +51,10 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True):
-    """One quorum in the job's history."""
+    """A summary of one past or current quorum, for the dashboard's membership chart.
+
+    It says when and why the quorum was formed, and which replica groups were in it.
+    """
 
     epoch: int
     time: float
@@ -73,9 +76,10 @@ class Timeline:
         self._last: Quorum | None = None
 
     def listed(self, keys: Mapping[str, bytes], *, num_history: int = 10) -> list[Moment]:
-        """Apply a full read of the job's keys, and return events for what has changed.
+        """Compare a full listing of the job's etcd keys with the cache, and return the changes as events.
 
-        The first call returns events for the recent quorums and the live groups.
+        On the first call, nothing is cached yet. The events then describe the recent quorums and the running
+        replica groups.
         """
         first, self.complete = not self.complete, True
         if first:

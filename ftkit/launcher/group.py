@@ -20,9 +20,16 @@ from ftkit.launcher.spec import LaunchSpec
 RANKS_GRACE_S = 5.0
 """The seconds that the remaining ranks have to exit after one rank fails, before they are killed."""
 EARLY_RESTARTS = 2
-"""The restart limit for a group that has never joined the job, which usually means a bug in the script."""
+"""How often a replica group is restarted if its script fails before it has ever joined the job.
+
+The limit is low because such an early failure usually means a bug in the script.
+"""
 JITTER = 0.25
-"""The fraction by which restart delays vary in both directions, so that groups do not restart together."""
+"""The random variation of the delay before a restart, as a fraction of that delay.
+
+With 0.25, a delay of 4 seconds becomes 3 to 5 seconds. Groups that failed together then do not restart
+together.
+"""
 
 
 class Phase(Enum):
@@ -68,7 +75,11 @@ class GroupMachine:
         self.exit_code: int | None = None
         """The final exit code, set when the phase is OVER. As in a shell, signal n gives 128 + n."""
         self.places = [*range(spec.num_ranks)]
-        """The original indices of the ranks that the group still has after dropping failing ranks."""
+        """The ranks that the group still runs, given by the numbers they had at launch.
+
+        The launcher can drop a rank when the group keeps failing. For example, `[0, 1, 3]` means that rank 2
+        of four was dropped.
+        """
         self.joined = False
         """Whether the group's script has ever joined the job."""
         self.was_asked = False
@@ -176,7 +187,11 @@ class GroupMachine:
 
 
 def restart_delay(spec: LaunchSpec, restarts: int, uniform: float) -> float:
-    """Return the delay before consecutive restart number `restarts` (from 1). `uniform` is in [0, 1)."""
+    """Return how many seconds to wait before restarting a replica group.
+
+    `restarts` counts the restarts in a row, starting at 1. The delay doubles with each of them, up to a
+    limit. `uniform` is a random number in [0, 1) that varies the delay.
+    """
     # The exponent is capped: 2 ** 2000 would overflow for a group that never stops failing.
     base = min(spec.max_restart_delay_s, spec.restart_delay_s * 2.0 ** min(restarts - 1, 64))
     return base * (1.0 + JITTER * (2.0 * uniform - 1.0))

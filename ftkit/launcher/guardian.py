@@ -21,11 +21,19 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 KEEPER_GRACE_S = 3.0
-"""The seconds that leftover processes get to exit, so that keepers can report a dead trainer to etcd."""
+"""How many seconds the leftover processes of a launch get to exit before they are killed.
+
+Each replica group has a helper process, the keeper. The keeper needs this time to record in etcd that its
+training process has died.
+"""
 
 
 class Guardian:
-    """A context manager for the side process that kills leftover processes and deletes the run's folder."""
+    """A context manager that runs a separate cleanup process.
+
+    When the launcher exits, that process kills whatever the launch has left running. It also deletes the
+    launch's folder. This works even if the launcher itself was killed.
+    """
 
     def __init__(self, folder: str, env: Mapping[str, str]) -> None:
         """Start the guardian process with the environment `env`.

@@ -22,7 +22,11 @@ _DECODER: msgspec.json.Decoder[News] = msgspec.json.Decoder(News)
 
 
 class Hearing:
-    """A context manager for the status pipe in the run's folder and the thread that probes etcd."""
+    """A context manager through which the launcher receives status messages.
+
+    It creates a named pipe in the launch's folder, and the replica groups write to that pipe. It can also run
+    a thread that checks whether etcd is reachable.
+    """
 
     def __init__(self, folder: str) -> None:
         self.path = os.path.join(folder, "news")
@@ -56,7 +60,11 @@ class Hearing:
         return news
 
     def ask_etcd(self, settings: Settings) -> None:
-        """Probe etcd in the background, to report problems long before the groups finish their imports."""
+        """Start a thread that checks whether etcd is reachable.
+
+        The training scripts contact etcd only after their imports, which are slow. This check reports a
+        problem much sooner.
+        """
         self._inquiry = threading.Thread(target=self._ask, args=(settings,), daemon=True)
         self._inquiry.start()
 

@@ -18,7 +18,11 @@ _OTHER_GROUP = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     *("FTKIT_GROUP_RANK", "FTKIT_GROUP_WORLD_SIZE", "FTKIT_MASTER_ADDR", "FTKIT_MASTER_PORT"),
 )
-"""The environment variables of an enclosing torchrun or scheduler, which ranks must not inherit."""
+"""The environment variables that are removed before a rank is started.
+
+The launcher may itself run under torchrun or a scheduler. Variables such as `RANK` then describe the
+launcher's process, and would mislead the ranks.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,18 +37,28 @@ class LaunchSpec:
     None means that each group is a single process without those variables.
     """
     min_nproc: int | None = None
-    """The fewest ranks that a group may shrink to by dropping failing ranks. None means no shrinking."""
+    """The smallest number of ranks with which a replica group may continue.
+
+    When a group keeps failing, the launcher can restart it without the rank that failed. None turns this off.
+    """
     prefix: str = "trainer"
     first_index: int = 0
     devices_per_group: int = 0
     """The GPUs per group, assigned through CUDA_VISIBLE_DEVICES. 0 leaves that variable unchanged."""
     max_restarts: int = 10
-    """The maximum consecutive restarts without a healthy run. -1 means no limit, and 0 disables restarts."""
+    """How many times in a row a failing replica group is restarted.
+
+    The count starts over once the group has run for `healthy_after_s` seconds. -1 means no limit, and 0
+    disables restarts.
+    """
     restart_delay_s: float = 1.0
     """The delay before the first restart. It doubles with each consecutive restart."""
     max_restart_delay_s: float = 60.0
     healthy_after_s: float = 60.0
-    """The run time after which a group counts as healthy and its restart count is reset."""
+    """How many seconds a replica group must run to count as healthy.
+
+    If the group fails after that, its earlier restarts no longer count toward `max_restarts`.
+    """
     grace_s: float = 30.0
     """The time between SIGTERM and SIGKILL."""
     log_dir: Path | None = None
@@ -97,9 +111,13 @@ def rank_environment(
     port: int,
     places: Sequence[int],
 ) -> dict[str, str]:
-    """Return the environment of one rank. `port` is the rendezvous port of its group.
+    """Return the environment variables for one training process.
 
-    `places` holds the original indices of the ranks that the group still has.
+    `index` selects the replica group, and `rank` the process within the group. `port` is the group's
+    rendezvous port.
+
+    `places` lists the group's remaining ranks by the numbers they had at launch. For example, `[0, 1, 3]`
+    means that rank 2 was dropped after failures.
     """
     count = len(places)
     env = {**base, "FTKIT_REPLICA_ID": spec.replica_ids()[index]}

@@ -16,7 +16,10 @@ from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Trains
 PATIENCE_S = 2.0
 """The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
 LEFT_S = 30.0
-"""The seconds after which to warn, once, that a group has left the job on request but has not exited."""
+"""How many seconds a replica group may take to exit after it has left the job on request.
+
+After that time, the launcher prints one warning. A thread of the script may be keeping the process alive.
+"""
 SETTLED_S = 0.5
 """The seconds that a group's reason for waiting must stay the same before the user is told.
 
@@ -29,13 +32,17 @@ class _Group:
     """The status of one replica group across all of its restarts."""
 
     out_since: float
-    """The time since which the group has not been training.
+    """The time at which the replica group last stopped training.
 
-    This is the time of the group's first start, of its latest exit, or of the start of its latest wait.
+    A group stops training when it exits or has to wait. For a group that has never trained, this is the time
+    of its first start.
     """
     runs: bool = False
     joined: bool = False
-    """Whether the group's keeper has sent any message since the last start."""
+    """Whether the group's script has contacted the job since the group was last started.
+
+    Any status message from the group's helper process (keeper) counts as contact.
+    """
     trains: bool = False
     missed: bool = False
     """Whether to notify the user when the group starts or resumes training."""
@@ -50,15 +57,24 @@ class _Group:
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
     overdue_at: float = math.inf
-    """The time at which to warn that the group left on request but its process has not exited."""
+    """The time at which to warn that the group's process is still running.
+
+    The time is set when the group leaves the job on request. Otherwise the value is infinite.
+    """
     why: str = ""
     why_since: float = 0.0
     reported: set[str] = field(default_factory=set)
-    """The reasons for the current wait that have already been reported."""
+    """The reasons for waiting that the user has already been told.
+
+    They are remembered so that each is printed only once. The set is cleared when the group trains again.
+    """
 
 
 class Standing:
-    """The status of all groups of one launch."""
+    """A tracker that turns the status messages of the launched replica groups into lines for the user.
+
+    For example, it reports that training has begun, or why a group is still waiting.
+    """
 
     def __init__(self, job: str, names: Iterable[str], now: float) -> None:
         self._job = job
@@ -82,7 +98,10 @@ class Standing:
         group.missed = True
 
     def has_joined(self, name: str) -> bool:
-        """Return True if the group's keeper has sent any message since the last start."""
+        """Return True if the group's script has contacted the job since the group was last started.
+
+        Any status message from the group's helper process (keeper) counts as contact.
+        """
         return self._groups[name].joined
 
     def was_asked(self, name: str) -> bool:
@@ -159,7 +178,11 @@ class Standing:
         return lines if tell else []
 
     def tick(self, now: float) -> list[str]:
-        """Return lines about waits that have lasted long enough and have not been reported yet."""
+        """Return the lines that tell the user which groups are waiting, and why.
+
+        Call this method periodically. Short waits are not reported, and each reason is reported only once per
+        wait.
+        """
         waiting: dict[str, list[str]] = {}
         lines = []
         for name, group in self._groups.items():
@@ -195,7 +218,11 @@ class Standing:
 
 
 def _kind(why: str) -> str:
-    """Strip the numbers from a reason for waiting, so that reasons that differ only in numbers are equal."""
+    """Return the message `why` without its numbers.
+
+    Two messages may differ only in a count or a duration. Without the numbers they are equal, so the user
+    sees only one of them.
+    """
     return re.sub(r"[\d.]+", "", why)
 
 

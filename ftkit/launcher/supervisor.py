@@ -28,11 +28,16 @@ from ftkit.launcher.standing import Standing
 _LOOK_S = 0.05
 """The polling interval of the main loop, in seconds."""
 SAME_S = 1.0
-"""The seconds within which repeated signals count as one. A wrapper such as `timeout` may send two."""
-_LAST_WORDS_S = 0.05
-"""The seconds to wait for a rank's last output before reporting its exit.
+"""Stop signals that arrive within this many seconds count as one signal.
 
-The wait is bounded because the rank's keeper (sidecar agent) may keep the pipe open for longer.
+A second signal makes the launcher kill all groups at once. A wrapper such as `timeout` may send two signals
+for a single request to stop.
+"""
+_LAST_WORDS_S = 0.05
+"""How many seconds to wait for the last output of a rank before reporting its exit.
+
+The launcher cannot simply wait until the output pipe closes. The rank's helper process (keeper) may hold the
+pipe open for longer.
 """
 NOT_STARTED = 127
 """The exit code for a rank that could not be started, following the shell's convention."""
@@ -40,7 +45,10 @@ NOT_STARTED = 127
 
 @dataclass(frozen=True, slots=True)
 class _Rank:
-    """A running rank process, in its own POSIX session so that Ctrl-C reaches only the launcher."""
+    """One running training process.
+
+    The process has its own POSIX session. Ctrl-C in the terminal therefore reaches only the launcher.
+    """
 
     group: GroupMachine
     number: int
@@ -52,7 +60,11 @@ class _Rank:
         os.kill(self.process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
 
     def kill(self) -> None:
-        """Kill the rank's POSIX process group, whose ID cannot be reused until the rank is reaped."""
+        """Send SIGKILL to the rank and to the other processes in its POSIX process group.
+
+        Call this method before the rank is reaped. Until then, the system cannot give the group's id to an
+        unrelated process.
+        """
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
@@ -226,7 +238,7 @@ class Supervisor:
                     self._say(*self._standing.finished(group.name))
 
     def _hear(self) -> None:
-        """Process the pending status messages from the groups' keepers."""
+        """Read the new status messages from the replica groups, and print what the user should know."""
         for news in self._hearing.read():
             self._say(*self._standing.hear(news, time.monotonic()))
 
