@@ -65,7 +65,11 @@ def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | Non
 
 
 def _shard_indices(loader: Any, config: Any, world_size: int) -> None:
-    """Add the `BatchSamplerShard` and sampler seed that Accelerate omits when it sees a single process."""
+    """Make the loader divide its batches among `world_size` ranks.
+
+    Accelerate skips this work when it sees only one process. This function adds the missing
+    `BatchSamplerShard`, and seeds the sampler where Accelerate would.
+    """
     if sharding.is_batch_shard(sharding.sharder_of(loader)):
         return
     sampler = get_sampler(loader)
@@ -85,7 +89,7 @@ def _shard_indices(loader: Any, config: Any, world_size: int) -> None:
 
 
 class _Stream:
-    """A stream that Accelerate would divide among its processes."""
+    """Base class for the two ways in which Accelerate divides a loader that is read in order."""
 
     def __init__(self, loader: Any, splits_batches: bool) -> None:
         self._prepared, self._loader = loader, inner_loader(loader)
@@ -93,7 +97,10 @@ class _Stream:
 
 
 class _Dispatch(_Stream):
-    """Splits a stream like `dispatch_batches=True`: concatenates a step's batches and slices them evenly."""
+    """Divides batches among the ranks as Accelerate does with `dispatch_batches=True`.
+
+    The batches of one step are concatenated, and the result is cut into one equal slice per rank.
+    """
 
     def __call__(self, world_size: int) -> Iterator[Any]:
         batches = iterate_whole(self._loader)
@@ -125,7 +132,11 @@ def _slices(step: list[Any], head: list[Any], world_size: int) -> list[Any]:
 
 
 class _Shards(_Stream):
-    """Splits a stream as `dispatch_batches=False` does: by dataset file if possible, otherwise by sample."""
+    """Divides an iterable dataset among the ranks as Accelerate does with `dispatch_batches=False`.
+
+    If possible, each rank gets its own files of a Hugging Face dataset. Otherwise the samples of each step
+    are divided.
+    """
 
     def __init__(self, loader: Any, splits_batches: bool) -> None:
         super().__init__(loader, splits_batches)

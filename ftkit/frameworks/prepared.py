@@ -72,7 +72,11 @@ def place_to_save(manager: Manager) -> int:
 
 
 class _Optimizer(Optimizer):
-    """An optimizer wrapper whose `zero_grad` does not begin a step, so it may be called after `step()`."""
+    """The optimizer wrapper for Fabric and Accelerate scripts.
+
+    In ftkit's usual wrapper, `zero_grad` begins a training step. Here it does not, so a script may call it
+    right after `step()`.
+    """
 
     def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # as in `Optimizer`
         """Drop the gradients."""
@@ -98,15 +102,24 @@ class Prepared:
         self._num_optimizers = 0
         self._loaders: list[PreparedLoader] = []
         self._failed: list[ScheduleBefore] = []
-        """Snapshots of the LR schedulers from when a step failed, used to undo later `step()` calls."""
+        """The state of the learning rate schedulers at the moment when a training step failed.
+
+        The script calls `scheduler.step()` even after a failed step. Restoring this state undoes that call.
+        """
         self._epoch = 0
         self._places: list[Any] = []
         """The loader states of a checkpoint, kept for loaders that are prepared later."""
         self.parts: list[Any] = []
-        """The objects whose state is restored if only some updates of a batch are committed."""
+        """The objects to back up when a script steps several optimizers on each batch.
+
+        If one update is committed and another fails, these objects are restored before the batch is repeated.
+        """
         self._round = Round(self.manager, lambda: self.parts)
         self.is_dealing = False
-        """Whether the latest batch was a per-rank training batch, as opposed to an evaluation batch."""
+        """Whether the script's latest batch was for training.
+
+        Training batches are divided among the ranks. In evaluation, every rank reads all batches.
+        """
         self.on_batch: Callable[[bool], None] = lambda repeats: None
         """Called before a step's first batch is drawn, with True if a failed step is being repeated."""
         self._has_failed = False
@@ -127,7 +140,11 @@ class Prepared:
     # -- called by the framework -----------------------------------------------------------------------
 
     def model(self, module: nn.Module, **ddp_options: Any) -> Replica | None:
-        """Average the module's gradients from now on, and include its state in healing."""
+        """Set up a module so that its gradients are averaged across the replicas.
+
+        Its weights are also sent to replicas that join later. Returns None for a module without trainable
+        parameters.
+        """
         if module in self._replicas or not any(p.requires_grad for p in module.parameters()):
             return self._replicas.get(module)
         name = f"model{len(self._replicas)}"
@@ -137,7 +154,10 @@ class Prepared:
         return self._replicas[module]
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
-        """Return a wrapper that updates only after a successful commit vote, and include it in healing."""
+        """Wrap an optimizer so that `step()` changes the weights only if the replicas commit the step.
+
+        The optimizer's state is also sent to replicas that join later.
+        """
         name = f"optimizer{self._num_optimizers}"
         self._num_optimizers += 1
         prepared = _Optimizer(self.manager, optimizer, name=name)
@@ -251,7 +271,11 @@ class Prepared:
 
 
 class PreparedLoader(LoaderProxy):
-    """A proxy for a script's loader. It yields this rank's batches in training, and all in evaluation."""
+    """Wraps a script's data loader.
+
+    During training, it yields only this rank's share of the batches. During evaluation, it yields all
+    batches.
+    """
 
     _splits: Any = None
 
@@ -292,7 +316,11 @@ class PreparedLoader(LoaderProxy):
             return len(inner_loader(self._loader))
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield batches. In training, drawing begins a step, and a failed step's batches are redrawn."""
+        """Yield the batches of one epoch.
+
+        During training, fetching a batch begins a training step. If that step fails, its batches are handed
+        out again.
+        """
         if not self._prepared.is_training():
             self._prepared.is_dealing = False
             yield from iterate_whole(inner_loader(self._loader))

@@ -8,7 +8,10 @@ from typing import Any
 
 
 class LoaderProxy:
-    """Forward attributes, `isinstance` and `vars()` to the real loader."""
+    """Base class for wrappers that must pass for the data loader that they wrap.
+
+    Unknown attributes are read from the real loader. `isinstance` and `vars()` also see the real loader.
+    """
 
     _loader: Any
 
