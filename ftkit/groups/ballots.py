@@ -26,9 +26,10 @@ from transport import net
 
 FAN_OUT = 32
 ALL = 2**32 - 1
-"""The largest value of `BallotBox.reduced`.
+"""The largest value of `BallotBox.reduced`, the count of reductions that a rank has started.
 
-If a rank reports this value, its peers never suspect that they are deadlocked with that rank.
+A peer suspects a deadlock if a voting rank has started fewer reductions than the peer has. A rank that
+reports this value is never suspected.
 """
 _HEAD = struct.Struct("<IHcxI")
 """The format of a message header.
@@ -37,11 +38,15 @@ The fields are the vote's sequence number, the number of values, the type code o
 `BallotBox.reduced`.
 """
 _SAME = 8
-"""The number of leading header bytes that must be equal on all members."""
-_WAITS = b"w"
-"""The type code of a message with which a parent rank tells a child that the child's vote is awaited.
+"""The number of bytes at the start of a header that identify the vote.
 
-Such a message contains no values.
+They hold the vote's sequence number and the number and type of its values. If they differ between two ranks,
+the vote fails.
+"""
+_WAITS = b"w"
+"""The type code of a message that means "I am waiting for your vote".
+
+A rank sends this message to its children in the voting tree. The message contains no values.
 """
 _PEEK_BYTES = 4096
 _SLICE_S = 0.02
@@ -68,7 +73,11 @@ class BallotBox:
         """
         self.timeout_s = timeout_s
         self.reduced = 0
-        """The number of reductions that this rank started in the current step, used to detect deadlocks."""
+        """The number of reductions that this rank has started in the current step.
+
+        The number is sent with each vote. A peer that has started more reductions can then see that it would
+        wait forever.
+        """
         self.rank = 0
         self.size = 0
         """The number of members, or 0 if the box is not configured yet."""
@@ -84,9 +93,12 @@ class BallotBox:
         """The ID of the thread that votes."""
         self._sending = threading.Lock()
         self._waited_in = 0
-        """The sequence number of the last vote in which this rank told its children that it was waiting."""
+        """The sequence number of the last vote for which `say_waiting` sent its notice.
+
+        It prevents a second notice for the same vote.
+        """
         self.words: list[bytes] = []
-        """The payloads that the members exchanged at the rendezvous, in rank order."""
+        """The bytes that each member passed to `configure` as `word`, in rank order."""
         self._over: str | None = None
         self._aborted = False
 
@@ -192,10 +204,13 @@ class BallotBox:
         return self._over is None and self.size > 0
 
     def waiting_since(self) -> float | None:
-        """Return the monotonic time at which the current vote began, or None if no vote is waiting.
+        """Return the monotonic time at which the current vote began, if it is waiting for a peer.
 
-        Also return None if a response has already arrived, or if the voting thread is busy with other code,
-        such as a signal handler.
+        Return None in three cases:
+
+        * No vote is in progress.
+        * A response has already arrived.
+        * The voting thread is running other code, such as a signal handler.
         """
         awaited, since = self._awaited, self._since
         frame = sys._current_frames().get(self._voter) if awaited else None
@@ -223,11 +238,13 @@ class BallotBox:
                     sock.send(notice, socket.MSG_DONTWAIT)
 
     def is_missed(self, reduced: int) -> bool:
-        """Return True if a neighbor in the voting tree is already waiting for this rank's next vote.
+        """Return True if this rank seems to be deadlocked with a neighbor in the voting tree.
 
-        A neighbor counts only if it has started fewer than `reduced` reductions. The purpose is to detect a
-        deadlock: this rank may be waiting for a reduction that the neighbor never started. Any thread may
-        call this method between two votes.
+        For example, this rank waits in its third all-reduce of the step. The neighbor started only two, and
+        already waits for this rank's vote. Neither can continue.
+
+        `reduced` is the number of reductions to compare with. A waiting neighbor counts only if it has
+        started fewer. Any thread may call this method between two votes.
         """
         for sock in self._all() if self.configured else ():
             with suppress(OSError):

@@ -44,7 +44,10 @@ _DRAIN_S = 30.0
 
 
 class _Absent(NamedTuple):
-    """The reason why the group has no session."""
+    """The error to raise while there is no underlying torch process group.
+
+    For example, `configure` has not been called yet, or the group was aborted.
+    """
 
     kind: type[GroupError]
     why: str
@@ -86,20 +89,23 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     @abstractmethod
     def _build(self, attempt: Attempt) -> Session:
-        """Connect to the peers, and return a `Session` that wraps a new torch process group.
+        """Connect to the peers and create a new torch process group. Return it wrapped in a `Session`.
 
-        This method runs on the background thread of the rendezvous attempt.
+        `configure` runs this method on a background thread, so that it can stop waiting at any time.
         """
 
     def configure(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> None:
-        """Form a group of `size` ranks through a rendezvous at `store` (host:port) under `prefix`.
+        """Connect `size` ranks into a new group, which replaces the previous one.
 
-        On failure, raise a GroupError within `timeout_s`; the error names the rank that failed. Raise Aborted
-        immediately if `abort()` is called meanwhile.
+        The ranks find each other through the store at `store` (host:port). They must all pass the same
+        `prefix`.
 
-        If the previous group has a pending or failed operation, its connections are closed immediately.
-        Otherwise they stay open until the new group has formed, so that a slower peer can still finish the
-        previous group's last collective (the one in which the members agreed to reconfigure).
+        On failure, raise a GroupError within `timeout_s`. The error names the rank that failed. If `abort()`
+        is called meanwhile, raise Aborted immediately.
+
+        The previous group's connections normally stay open until the new group has formed. A slower peer may
+        still need them to finish the collective in which the members agreed to reconfigure. If the previous
+        group has a pending or failed operation, its connections are closed immediately.
         """
         if not 0 <= rank < size:
             raise ConfigError(f"rank {rank} is out of range for a group of size {size}")
@@ -236,7 +242,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         return session.problem()
 
     def session(self) -> Session:
-        """Return the current group's session; raise GroupError if the group is not configured."""
+        """Return the `Session` that wraps the current torch process group.
+
+        Raise GroupError if the group is not configured.
+        """
         session = self._session
         if session is None or session.aborted is not None:
             raise self._absent.error()
@@ -247,7 +256,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         return []  # The session and the attempt report their own descriptors.
 
     def forget_in_child(self) -> None:
-        """Reset the group in a forked child, because its sessions belong to the parent."""
+        """Make this object unconfigured in a forked child process.
+
+        The connections belong to the parent process. The child must call `configure` to get its own.
+        """
         self._lock = threading.Lock()
         self._configuring = threading.Lock()
         self._session, self._attempt, self._leftovers = None, None, []
@@ -256,7 +268,11 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         )
 
     def _usable(self) -> Session | FailedWork:
-        """Return the session, or a FailedWork if there is no usable session. The caller holds the lock."""
+        """Return the `Session` on which to launch a collective. The caller must hold the lock.
+
+        If the group is aborted, broken or not configured, return a FailedWork instead. Its `wait()` raises
+        the error.
+        """
         session = self._session
         if session is None:
             return FailedWork(self._absent.error())
@@ -324,7 +340,11 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def alltoall_single(
         self, output: torch.Tensor, input: torch.Tensor, received: Sequence[int], sent: Sequence[int]
     ) -> Work:
-        """Send each rank r the next `sent[r]` rows of `input`, and receive `received[r]` rows from it."""
+        """Exchange rows of a tensor between all ranks.
+
+        `input` is split in rank order, and rank r is sent `sent[r]` rows. `output` is filled in rank order,
+        with `received[r]` rows from rank r.
+        """
         sizes, options = (list(received), list(sent)), dist.AllToAllOptions()
         return self._launch(lambda backend: backend.alltoall_base(output, input, *sizes, options))
 

@@ -41,9 +41,9 @@ class _Buffers:
 
 
 _spare: dict[object, _Buffers] = {}
-"""The cache of reusable buffers.
+"""Buffers from earlier sums, kept for reuse.
 
-Only successful sums return their buffers, because a failed collective may still write into them.
+Buffers are put here only after a successful sum. A failed collective may still write into its buffers.
 """
 _MOST_SPARE = 32
 

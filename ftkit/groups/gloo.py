@@ -34,19 +34,32 @@ from ftkit.groups.threads import process_ends
 logger = logging.getLogger(__name__)
 
 _TRIED_S = 0.002
-"""The CPU time, in seconds, that gloo's I/O thread needs to poll all its connections many times."""
+"""The CPU seconds that gloo's I/O thread gets to read from a connection that was shut down.
+
+In this time the thread polls all its connections many times. If it has still read nothing, the connection
+counts as stuck.
+"""
 
 _SETTLED_S = 0.1
-"""The time limit in seconds for finding out which socket or thread belongs to a new gloo device."""
+"""The seconds to spend on identifying the socket or the thread of a new gloo device.
+
+Other threads may create sockets or threads at the same moment. A short wait helps to tell them apart.
+"""
 
 _LOOK_S = 0.05
-"""The seconds between checks of whether the abandoned operations of an ended session have completed."""
+"""The polling interval, in seconds, while an old gloo process group waits to be freed.
+
+An abort can leave operations blocked inside gloo. The group is freed only after they have ended.
+"""
 
 _device_lock = threading.Lock()
 
 
 class _Device:
-    """A gloo device, and the information needed to find its sockets."""
+    """gloo's network endpoint, which gloo calls a device. It is not a GPU.
+
+    This wrapper also knows how to find the device's sockets. An abort shuts those sockets down.
+    """
 
     def __init__(self, torch_device: Any, poller: int, listener: Descriptor | None, loop: int = 0) -> None:
         """Wrap a device. `loop` is the ID of the thread that drives its sockets."""
@@ -67,13 +80,17 @@ class _Device:
         return [d for d in found if d != self._listener] if self._listener in found else []
 
     def cut(self) -> bool:
-        """Shut down all connections, and return True once gloo can no longer read from any of them.
+        """Shut down all connections. Return True once gloo can no longer read from any of them.
 
-        That is the case when gloo has closed each connection or the connection is stuck. A connection gets
-        stuck if another operation fails while a message on this connection is partly received. gloo then has
-        no buffer for the rest of the message, never reads it, never sees the connection close, and polls
-        endlessly. A connection counts as stuck if its unread byte count stays the same while gloo's thread
-        uses `_TRIED_S` of CPU time.
+        Normally gloo notices the shutdown and closes each connection. A connection can also get stuck, which
+        is just as final.
+
+        That happens if another operation fails while a message on this connection is partly received. gloo
+        then has no buffer for the rest of the message. It never reads the rest, never sees the connection
+        close, and polls endlessly.
+
+        To detect this, the method watches the number of unread bytes. The connection is stuck if that number
+        stays the same while gloo's thread uses `_TRIED_S` of CPU time.
         """
         left = [(d, unread) for d in self.connections() if (unread := sockets.cut(d)) is not None]
         worked_s = sockets.ran_s(self._loop) if left else 0.0
@@ -191,7 +208,10 @@ def _create(hostname: str, interface: str) -> Any:
 
 
 class _LinkStore(Store):
-    """An adapter from torch's store interface to a `StoreLink`, through which gloo publishes addresses."""
+    """A torch `Store` that forwards its calls to ftkit's rendezvous store through a `StoreLink`.
+
+    gloo needs a torch `Store` to exchange the addresses of the ranks.
+    """
 
     def __init__(self, link: StoreLink) -> None:
         super().__init__()

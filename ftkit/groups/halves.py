@@ -15,10 +15,10 @@ from ftkit.groups.work import in_stream_order
 
 
 class HalvedWork(Work):
-    """A pending reduction that consists of two consecutive collectives.
+    """A pending reduction that runs as two collectives, one after the other.
 
-    The second collective is launched by `wait()`, so all ranks must wait for their pending reductions in the
-    same order.
+    For example, a quantized sum is an all-to-all followed by an all-gather. The second collective starts only
+    inside `wait()`. All ranks must therefore wait for their pending reductions in the same order.
     """
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:

@@ -18,14 +18,20 @@ from transport import net
 
 
 class StoreLink:
-    """One member's connection to a store, for one rendezvous."""
+    """One rank's connection to the store through which the ranks of a new process group find each other.
+
+    A connection is used to form one group only.
+    """
 
     def __init__(self, address: str) -> None:
         """Create an unconnected link. `address` is the store's address, including its token."""
         self.address = without_token(address)
         self._token = address.partition("#")[2].encode()
         self.local_host = ""
-        """The local address of the connection to the store, on which this rank listens for peers."""
+        """The local IP address through which this process reaches the store.
+
+        By default, the rank also listens for its peers on this address.
+        """
         self._connection: net.Connection | None = None
         self._is_cut = False
         self._deadline = 0.0

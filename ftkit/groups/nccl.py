@@ -49,7 +49,10 @@ that have died.
 
 
 _HANGS_S = 60.0
-"""The seconds after which a hanging abort terminates the process, since the device is then unusable."""
+"""The seconds that NCCL may take to abort a communicator.
+
+If the abort takes longer, the GPU is considered unusable and the process exits.
+"""
 
 _REFUSED = (
     "NCCL refuses these replicas (invalid usage), which happens when two replicas share a GPU. Give each "
@@ -59,7 +62,10 @@ _REFUSED = (
 
 
 class _Abort:
-    """The abort of a communicator, which runs on its own thread because it may take seconds or hang."""
+    """A helper that aborts one NCCL communicator.
+
+    NCCL's abort may take seconds or hang, so it runs on a separate thread.
+    """
 
     def __init__(self, backend: Any) -> None:
         self.backend = backend
@@ -135,7 +141,10 @@ class _NcclSession(Session):
         return False  # A kernel that is still on the device may write.
 
     def is_quiet(self, timeout_s: float) -> bool:
-        """Wait until an aborted session has no work left on the device; return False on timeout."""
+        """Wait until the collectives of an aborted communicator have stopped running on the GPU.
+
+        Return False on timeout. A new communicator is created only after this has succeeded.
+        """
         if not self._abort.begun:
             return True
         return self._abort.over.wait(timeout_s) and all(w.is_completed() for w in tuple(self.pending))
@@ -218,7 +227,11 @@ class ProcessGroupNCCL(ProcessGroup):
         return session
 
     def _launch(self, start: Callable[[Any], Work], *, tracked: bool = True) -> Work:
-        """Launch a collective without holding the lock that `abort` needs, since a launch may block."""
+        """Launch a collective.
+
+        An NCCL launch may block. Unlike the base class, this method therefore releases the group's lock
+        first, so that another thread can still call `abort`.
+        """
         with self._lock:
             session = self._usable()
         if isinstance(session, FailedWork):
@@ -236,7 +249,11 @@ class ProcessGroupNCCL(ProcessGroup):
         return work
 
     def _share_store(self, attempt: Attempt) -> TCPStore:
-        """Create the store, hosted by rank 0, that torch needs for the lifetime of the communicator."""
+        """Return a TCPStore that connects the ranks of the new group.
+
+        torch needs such a store for as long as the NCCL communicator exists. Rank 0 hosts the store, and the
+        other ranks connect to it.
+        """
         link = attempt.link
         timeout = timedelta(seconds=attempt.left_s())
         if attempt.rank > 0:

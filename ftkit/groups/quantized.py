@@ -20,7 +20,10 @@ from ftkit.groups.halves import HalvedWork
 Quantize = bool | Literal["int8", "int4"]
 
 _SMALLEST = 1e-30
-"""The underflow threshold: a block whose values all have a smaller magnitude is sent as zeros."""
+"""The smallest magnitude that is worth encoding.
+
+If all values in a block are closer to zero than this, the block is sent as zeros.
+"""
 
 _SLICE = 2**17
 """The number of elements that are encoded at a time, so that they stay in the CPU cache."""
@@ -28,9 +31,11 @@ _SLICE = 2**17
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """A quantization to integers from `-most` to `most`, with one scale for every `block` values.
+    """A format for sending float32 values as small integers.
 
-    The scale is the block's largest magnitude divided by `most`.
+    The values are split into blocks of `block` values. Each block has one scale, which is its largest
+    magnitude divided by `most`. Each value is divided by the scale and rounded to an integer from `-most` to
+    `most`.
     """
 
     name: str
@@ -105,11 +110,11 @@ def codec_of(quantize: Quantize) -> Codec | None:
 
 
 class QuantizedWork(HalvedWork):
-    """A pending quantized sum.
+    """A pending all-reduce that sends its values as int8 or int4.
 
-    `sent` is an optional output tensor for error feedback. The tensor is filled with the values that this
-    rank actually contributed to the sum, after quantization. The `sent` tensors of all ranks add up to the
-    result.
+    Rounding changes the values. If `sent` is given, it is filled with what this rank really contributed to
+    the sum. The caller can use it to make up for the rounding error later (error feedback). The `sent`
+    tensors of all ranks add up to the result.
     """
 
     def __init__(

@@ -22,10 +22,17 @@ from ftkit.groups.halves import HalvedWork
 from transport.state.boxes import Box, intersect
 
 Part = tuple[int, torch.Tensor]
-"""The index of a model tensor, and this rank's shard of that tensor."""
+"""One tensor in a bucket, as a pair.
+
+The first item is the tensor's index in the model. The second is this rank's shard of the tensor.
+"""
 
 Piece = tuple[int, Box]
-"""A slice of a bucket, given as the index of a tensor within the bucket and a box (slice) of that tensor."""
+"""A rectangular slice of one tensor in a bucket, as a pair.
+
+The first item is the tensor's position in the bucket. The second says which slice of the full tensor is
+meant.
+"""
 
 
 class Shares:
@@ -63,7 +70,11 @@ class Shares:
             raise GroupError("the groups do not hold the same model: their shards add up to different sizes")
 
     def speaks(self, number: int) -> bool:
-        """Return True if this rank sends its slice of tensor `number` on behalf of its replica group."""
+        """Return True if this rank is the one that sends its slice of tensor `number`.
+
+        Several ranks of a replica group may hold the same slice. Only the first of them sends it, so that it
+        is not added twice.
+        """
         return self._speaks[self.plane.rank][number]
 
     def box(self, number: int) -> Box:
@@ -71,7 +82,11 @@ class Shares:
         return self._boxes[self.plane.rank][number]
 
     def common(self, source: int, target: int, numbers: tuple[int, ...]) -> list[Piece]:
-        """Return the pieces of the given tensors that rank `source` must send to rank `target`."""
+        """Return the slices that rank `source` must send to rank `target`.
+
+        These are the regions where the shards of the two ranks overlap. `numbers` lists the model tensors to
+        consider.
+        """
         key = source, target, numbers
         if key not in self._common:
             found = [
@@ -84,12 +99,22 @@ class Shares:
 
 
 class RecutWork(HalvedWork):
-    """A pending sum of a bucket across replica groups with different sharding layouts."""
+    """A pending sum of a bucket of tensors across replica groups that shard the model differently.
+
+    For example, one group may split each tensor over two ranks and another group over four. A plain
+    all-reduce cannot add such shards. Instead, one group receives the matching slices, adds them, and sends
+    the sums back.
+    """
 
     def __init__(
         self, group: ProcessGroup, tensor: torch.Tensor, shares: Shares, parts: Sequence[Part]
     ) -> None:
-        """Start the sum. `parts` are views of `tensor`."""
+        """Start the sum by sending the shards to the ranks that will add them.
+
+        `tensor` is this rank's bucket, and receives the result. `parts` lists the model tensors in the
+        bucket. Each entry holds a tensor's index in the model and the view of `tensor` that contains its
+        shard.
+        """
         super().__init__(group, tensor)
         self._shares = shares
         self._numbers = tuple(number for number, _ in parts)
@@ -127,7 +152,11 @@ class RecutWork(HalvedWork):
         return self._views[at][box.within(self._shares.box(self._numbers[at]))]
 
     def _came(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield a pair for each received tensor slice: its view in this rank's bucket, and the values."""
+        """Yield two tensors for each slice that arrived in the last exchange.
+
+        The first is the place in this rank's bucket where the slice belongs. The second holds the received
+        values.
+        """
         start = 0
         for piece in self._coming:
             _, box = piece

@@ -23,7 +23,10 @@ _FREE_LATER_S = 0.2
 _lingering = threading.Lock()
 
 _GIVE_UP_GRACE_S = 0.05
-"""The seconds to wait for an aborted rendezvous to exit before leaving it to exit in the background."""
+"""The seconds that an abort waits for the thread that is connecting to the peers.
+
+If the thread needs longer, the abort returns and the thread ends in the background.
+"""
 
 
 class Attempt:
@@ -55,9 +58,10 @@ class Attempt:
         self.error: Exception | None = None
         self.cut_parts: Callable[[], None] = _nothing
         self.part_fds: Callable[[], list[int]] = list
-        """A callback that lists the sockets created so far.
+        """A function that lists the file descriptors that this attempt has opened so far.
 
-        `cut_parts` is the callback that shuts those sockets down. `_build` sets both callbacks.
+        A forked child process uses the list to close them. The related function `cut_parts` shuts the
+        connections down on an abort. `_build` sets both functions.
         """
         self.settled = threading.Event()
         """The event that is set once the attempt has succeeded, failed or been aborted; see `take`."""
@@ -81,14 +85,18 @@ class Attempt:
         self.settled.set()
 
     def check(self) -> None:
-        """Raise GroupError if the attempt has been aborted. The code that builds the session calls this."""
+        """Raise GroupError if the attempt has been aborted.
+
+        The code that creates the process group calls this between its steps, so that it stops early.
+        """
         if self.given_up is not None:
             raise GroupError(self.given_up)
 
     def take(self) -> Session | None:
-        """Hand the newly built session to the caller, or return None if there is none.
+        """Return the `Session` with the new process group, or None if none was created.
 
-        Only the first call can return a session. A session that is completed after this call is discarded.
+        Only the first call can return it. If the background thread finishes after that call, its process
+        group is discarded.
         """
         with self._lock:
             session, self._session, self._is_taken = self._session, None, True
@@ -111,7 +119,10 @@ class Attempt:
         return self.part_fds()
 
     def forget_in_child(self) -> None:
-        """Prevent this attempt from ever being freed in a forked child."""
+        """Keep this object alive forever. This is called in a forked child process.
+
+        The destructors of torch's objects would wait for threads that exist only in the parent.
+        """
         leak((self, self.cut_parts, self.part_fds))
 
     def left_s(self) -> float:

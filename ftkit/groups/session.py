@@ -23,7 +23,11 @@ from ftkit.groups.work import FailedWork, GroupWork, PeerWork
 
 
 class Session(ABC):
-    """One underlying torch process group, which `configure` creates and `abort` ends."""
+    """A wrapper for one torch process group with a fixed set of ranks.
+
+    ftkit's `ProcessGroup` creates a new session at each `configure`, and ends it at `abort`. The session
+    keeps track of the collectives that are still running.
+    """
 
     def __init__(self, backend: Any, rank: int, size: int) -> None:
         self.backend = backend
@@ -36,24 +40,34 @@ class Session(ABC):
         self.released = False
         self._draining = threading.Lock()
         self.writing = threading.Lock()
-        """The lock held while a collective's results are written to tensors. An abort waits for this lock."""
+        """The lock that is held while a collective's results are written to tensors.
+
+        An abort waits for this lock, so that no tensor changes after the abort has returned.
+        """
         self.pending: deque[Work] = deque()
         self.left_behind: list[Work] = []
-        """The pending operations that an abort abandoned. They no longer write to tensors."""
+        """The operations that were still blocked in the backend when an abort finished.
+
+        They can no longer write to tensors, so the abort did not wait for them.
+        """
         self._on_release: dict[Work, Callable[[], None]] = {}
         sockets.hidden.add(self)
 
     @abstractmethod
     def sever(self) -> bool:
-        """Make all pending and future operations fail.
+        """Make all pending and future operations fail, for example by shutting down the connections.
 
-        Return True if the pending collectives are the only operations that may still write to a tensor. This
-        method may be called repeatedly.
+        The caller repeats this call until it returns True. From then on, only the collectives in `pending`
+        may still write to a tensor.
         """
 
     @abstractmethod
     def at_rest(self) -> bool:
-        """Return True if all pending operations are blocked, so that none of them is writing to a tensor."""
+        """Return True if all pending operations are blocked inside the backend.
+
+        A blocked operation is not writing to a tensor. An abort uses this to stop waiting for operations that
+        do not fail promptly.
+        """
 
     def hush(self) -> None:
         """Stop stuck operations from using CPU time.
@@ -67,7 +81,10 @@ class Session(ABC):
         """Return the file descriptors that a forked child process must not keep open."""
 
     def forget_in_child(self) -> None:
-        """Leak this session in a forked child, where torch's destructors would wait for missing threads."""
+        """Keep this object alive forever. This is called in a forked child process.
+
+        torch's destructors would wait for threads that exist only in the parent.
+        """
         leak(self)
 
     def failed(self, message: str) -> GroupError:
@@ -137,9 +154,10 @@ class Session(ABC):
         return GroupWork(inner, self)
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Register `callback` to run if `work` is still pending when an abort completes.
+        """Arrange for `callback` to run if an abort finishes while `work` is still pending.
 
-        If an abort has already completed, the callback runs immediately.
+        The backend may leave such an operation blocked. The callback lets the caller fail the operation's
+        future without waiting. If an abort has already finished, the callback runs immediately.
         """
         self._on_release[work] = callback
         if self.released:

@@ -84,7 +84,10 @@ def targets(poller: int) -> list[Descriptor]:
 
 
 def _watched(poller: int) -> list[tuple[Descriptor, int]]:
-    """Return the files that an epoll instance watches, each with the user data that its owner registered."""
+    """Return the files that an epoll instance watches.
+
+    Each file comes with the 64-bit value that was registered for it through `epoll_ctl`.
+    """
     found = []
     for line in _read(f"/proc/self/fdinfo/{poller}").splitlines():
         if not line.startswith("tfd:"):
@@ -98,7 +101,11 @@ def _watched(poller: int) -> list[tuple[Descriptor, int]]:
 
 
 def borrow(descriptor: Descriptor) -> socket.socket | None:
-    """Return a socket object on a duplicate of the descriptor, or None when it is gone or not a socket."""
+    """Return a Python socket for a connection that other code, such as gloo, owns.
+
+    The socket uses a duplicate of the descriptor, so closing it leaves the original open. Return None if the
+    file has been closed or is not a socket.
+    """
     try:
         copy = os.dup(descriptor.fd)
     except OSError:
@@ -182,10 +189,11 @@ def ran_s(thread: int) -> float:
 
 
 def hush(poller: int, descriptor: Descriptor) -> None:
-    """Make an epoll instance report this descriptor at most once more.
+    """Stop an epoll instance from reporting this descriptor over and over.
 
-    Reports resume when the descriptor is rearmed with `epoll_ctl`. The pointer that was registered with the
-    descriptor as epoll user data stays unchanged.
+    A thread that polls a stuck connection would otherwise spin. The descriptor is reported at most once more,
+    until it is rearmed with `epoll_ctl`. The user data that was registered with the descriptor stays
+    unchanged.
     """
     for watched, data in _watched(poller):
         if watched == descriptor:
@@ -260,7 +268,10 @@ class Hidden:
             os.register_at_fork(after_in_child=self._in_child)
 
     def add(self, owner: Hideable) -> None:
-        """Register `owner` by weak reference, so that its connections are closed in forked children."""
+        """Make sure that the connections of `owner` are closed in every forked child process.
+
+        The registry holds only a weak reference, so it does not keep `owner` alive.
+        """
         key = id(owner)
         self._owners[key] = weakref.ref(owner, lambda _: self._owners.pop(key, None) and None)
 

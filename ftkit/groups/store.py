@@ -71,11 +71,13 @@ class _Room:
 
 
 class RendezvousStore:
-    """A rendezvous store that is hosted in this process and listens only on `bind`.
+    """A small key-value server through which the ranks of a new process group find each other.
 
-    `advertise` is the host name that peers connect to. It defaults to `bind`, or to this host's name if
-    `bind` is a wildcard. `address` is the `host:port#token` to give to peers, and must be kept secret among
-    the job's members.
+    The server runs in this process and listens only on `bind`. `advertise` is the host name that peers
+    connect to. It defaults to `bind`, or to this host's name if `bind` is a wildcard.
+
+    Give the attribute `address` to the peers. It has the form `host:port#token`. The token grants access, so
+    only the job's members may know it.
     """
 
     def __init__(self, bind: str = "127.0.0.1", advertise: str | None = None) -> None:

@@ -30,10 +30,16 @@ import torch.distributed as dist
 from torch.distributed import Work
 
 NO_WATCHDOG = "TORCH_NCCL_BLOCKING_WAIT"
-"""The environment variable that, set to 1, disables the watchdog and makes `wait()` block the CPU."""
+"""The name of the environment variable that turns off torch's NCCL watchdog thread.
+
+The value 1 turns the watchdog off. It also makes `wait()` block the CPU.
+"""
 
 ON_ERROR = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-"""The environment variable that, set to 0, makes the watchdog record errors instead of exiting."""
+"""The name of the environment variable that controls how torch's NCCL watchdog reacts to an error.
+
+With the value 0, the watchdog records the error and does not end the process.
+"""
 
 PATIENCE = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 """The environment variable that sets how many seconds `ProcessGroupNCCL` waits for a communicator.
@@ -62,7 +68,10 @@ def limit_waits(seconds: float) -> None:
 
 
 def make_backend(store: Any, rank: int, size: int, device: torch.device, within_s: float) -> Any:
-    """Create an NCCL group that never terminates the process. Its first collective forms the communicator."""
+    """Create a torch NCCL process group that does not end the process when a collective fails.
+
+    The ranks are not connected yet. NCCL connects them during the first collective.
+    """
     newer = _newer_class()
     nccl: Any = newer or dist.ProcessGroupNCCL
     options = nccl.Options()
@@ -107,5 +116,8 @@ def order_stream(work: Work) -> None:
 
 
 def last_word(work: Work) -> None:
-    """Raise RuntimeError if a completed collective has failed. An aborted one may appear successful."""
+    """Check the outcome of a collective that has completed, and raise RuntimeError if it failed.
+
+    torch may report an aborted collective as successful, so the caller must check for an abort separately.
+    """
     work.wait()

@@ -32,12 +32,19 @@ _POLL_S = 5e-5
 
 
 class Owner(Protocol):
-    """The interface that a Work needs from the session in which it was launched."""
+    """What a Work object needs to know about the process group that runs its collective.
+
+    `Session` implements this interface.
+    """
 
     aborted: str | None
     error: str | None
     released: bool
-    """True once an abort has completed. No operation can write to a tensor then, so waits can stop."""
+    """Whether an abort has finished.
+
+    From then on, no operation can write to a tensor. It is therefore safe to stop waiting for a blocked
+    operation.
+    """
 
     def failed(self, message: str) -> GroupError:
         """Record a failed operation, and return the error that its caller should see."""
@@ -49,9 +56,10 @@ class Owner(Protocol):
         """
 
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
-        """Register `callback` to run if `work` is still pending when an abort completes.
+        """Arrange for `callback` to run if an abort finishes while `work` is still pending.
 
-        If an abort has already completed, the callback runs immediately.
+        This is how the future of a blocked collective gets its error. If an abort has already finished, the
+        callback runs immediately.
         """
 
 
@@ -127,9 +135,10 @@ class GroupWork(Work):
 
 
 class PeerWork(Work):
-    """A pending send or receive.
+    """A pending send or receive between two ranks.
 
-    A helper thread waits for the operation, because gloo breaks the whole group if a timed wait expires.
+    In gloo, a wait that times out breaks the whole process group. A helper thread therefore waits without a
+    timeout, and `wait` watches that thread.
     """
 
     def __init__(self, inner: Work, owner: Owner) -> None:
@@ -174,7 +183,7 @@ class PeerWork(Work):
 
 
 class StreamOwner(Protocol):
-    """The interface that a StreamWork needs from the session in which it was launched."""
+    """What a `StreamWork` needs to know about the NCCL process group that runs its collective."""
 
     backend: Any
 
@@ -214,9 +223,10 @@ class StreamWork(Work):
         self._is_well = False
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Make the current stream wait for the collective; with a timeout, also block until it has ended.
+        """Make the current CUDA stream wait for the collective.
 
-        Raise GroupError or Aborted if the collective has failed, and GroupError on timeout.
+        With a timeout, also block the CPU until the collective has ended, and raise GroupError if the time
+        runs out. Raise GroupError or Aborted if the collective has failed.
         """
         if timeout is None and self.in_stream_order:
             self.synchronize()
@@ -254,7 +264,11 @@ class StreamWork(Work):
         return self._is_well or (not self._owner.is_aborting and self._inner.is_completed())
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Return torch's own future, which is already complete; waiting for it blocks only a stream."""
+        """Return torch's own future for the collective.
+
+        The future counts as complete even while the GPU is still working. Waiting for it blocks only a CUDA
+        stream, not the CPU.
+        """
         return self._inner.get_future()
 
     def result(self) -> list[torch.Tensor]:
@@ -272,7 +286,10 @@ class StreamWork(Work):
 
 
 def in_stream_order(work: Work) -> bool:
-    """Return True if `wait()` blocks only a device's stream, so the outcome is still unknown after it."""
+    """Return True if `work.wait()` only makes a CUDA stream wait, and does not block the CPU.
+
+    Such a wait returns before it is known whether the collective succeeded.
+    """
     return bool(getattr(work, "in_stream_order", False))
 
 

@@ -37,7 +37,11 @@ A larger layout is omitted. The fingerprint still detects a different model.
 
 
 class Admitted(NamedTuple):
-    """The result of an admission: the revision of the matching config, and the job's secret."""
+    """The answer that a replica group may join the job.
+
+    `revision` is the etcd revision of the job's config that the group was checked against. `token` is the
+    secret that the job's members share.
+    """
 
     revision: int
     token: str
@@ -105,7 +109,11 @@ def _text(name: str, value: float) -> str:
 
 
 def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | None:
-    """Describe the first difference between two model layouts. Lazy shapes match any shape."""
+    """Describe the first tensor in which two models differ, for an error message.
+
+    Each model is given as one line of text per tensor. A tensor of a lazy module has no shape yet, so it
+    matches any shape.
+    """
     if not (ours and theirs) or ours == theirs:
         return (
             "the fingerprint (a hash of the parameter names, shapes and dtypes, and of how gradients are "
@@ -148,7 +156,10 @@ class Admission:
         self._training = training
         self._takeover = takeover
         self.is_member = False
-        """Whether this group's member key is in etcd. From then on, a config mismatch is not an error."""
+        """Whether this group has already registered itself in etcd as a member of the job.
+
+        Only a new group is refused for a config that differs from the job's.
+        """
 
     def admit(self) -> Admitted | str:
         """Check this group against the job's config in etcd, and write that config if it is missing.
@@ -192,7 +203,11 @@ class Admission:
                 return Admitted(written.revision, self._token or self._config.token)
 
     def _check_alive(self) -> None:
-        """Raise KeeperError if this group was declared dead while it had no keeper process."""
+        """Raise KeeperError if etcd says that this run of the group has ended.
+
+        A replacement keeper makes this check. The group may have been declared dead after the previous keeper
+        process died.
+        """
         kv = self._etcd.get(self._keys.departed_of(self._replica_id))
         departed = None if kv is None else decode("departed", kv.key, kv.value)
         if departed is not None and departed.incarnation == self._takeover:
@@ -207,7 +222,11 @@ class Admission:
         return [decode("members", kv.key, kv.value) for kv in kvs if kv.key != own]
 
     def _in_earlier_training(self, training: int) -> str | None:
-        """Return a live member that is still in an earlier training. Raise Overtaken if a member is ahead."""
+        """Return the id of a live group that is still in an earlier training, or None.
+
+        A script may run several trainings one after another, and `training` is the index of this group's.
+        Raise Overtaken if another group has already moved on to a later one.
+        """
         for record in self._others():
             if record is not None and record.training > training:
                 raise Overtaken(

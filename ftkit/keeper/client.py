@@ -37,7 +37,10 @@ logger = logging.getLogger(__name__)
 
 _START_S = 60.0
 _SILENCE_S = 5.0
-"""The minimum seconds without any message or heartbeat after which a keeper is replaced."""
+"""The seconds of silence after which rank 0 assumes that the keeper process is stuck, and replaces it.
+
+A healthy keeper sends regular heartbeats. The limit is higher if `lease_ttl` is long.
+"""
 _POLL_S = 0.5
 _RETRY_S = 0.05
 _MOST_STARTS = 5
@@ -93,11 +96,23 @@ class KeeperClient:
         self._lock = threading.Lock()
         self._connection: Connection | None = None
         self._sent: dict[type, msg.ToKeeper] = {}
-        """The latest message of each type that still applies. These are resent to a replacement keeper."""
+        """The messages to send again if the keeper process is replaced.
+
+        A new keeper knows nothing of what this rank told the old one. Only the latest message of each type is
+        kept, and outdated messages are removed.
+        """
         self._running: Quorum | None = None
-        """The quorum that this rank is in, or the quorum that the keeper offered at this rank's request."""
+        """The quorum that this rank is in or is about to enter.
+
+        A quorum is the set of replica groups that train together. The rank reports this value to a
+        replacement keeper.
+        """
         self._following: Quorum | None = None
-        """The next quorum, if the keeper offered it while this rank was still in the current quorum."""
+        """A quorum that the keeper announced before this rank asked for one.
+
+        The rank is still training in the current quorum. This value is copied to `_running` when the rank
+        switches.
+        """
         self._closed = threading.Event()
         self._is_over = False
         """Whether the replica group has ended, so that its keeper will exit and must not be replaced."""
@@ -135,7 +150,9 @@ class KeeperClient:
         self._reader.start()
 
     def ask_size(self, address: KeeperAddress) -> int:
-        """Ask the keeper for the replica count that the job assumes for epoch lengths and schedules.
+        """Ask the keeper how many replicas the job is planned to have.
+
+        All replicas use this number to compute epoch lengths and schedules.
 
         Raises:
             EtcdUnavailable: the keeper could not ask etcd within `timeout`.
@@ -349,7 +366,11 @@ class KeeperClient:
         return answer.port
 
     def _end_process(self) -> None:
-        """Kill the previous keeper. If it was only suspended, it could resume alongside its successor."""
+        """Kill the keeper process that this client started, and wait for it to exit.
+
+        A keeper that seems dead may only be suspended. It could otherwise wake up and run next to its
+        replacement.
+        """
         process, self._process = self._process, None
         if process is not None:
             process.kill()
@@ -363,7 +384,11 @@ def _tell(connection: Connection, message: msg.ToKeeper) -> None:
 
 
 _outliving: list[subprocess.Popen[bytes]] = []
-"""References to keeper processes that outlive their client, kept to avoid Python's ResourceWarning."""
+"""Keeper processes that were still running when their client was closed.
+
+Python emits a ResourceWarning if the `Popen` object of a running process is freed. This list keeps those
+objects alive.
+"""
 
 
 def _absolute(settings: Settings) -> Settings:

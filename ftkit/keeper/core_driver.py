@@ -43,11 +43,17 @@ def take_together(news: deque[News]) -> list[News]:
 
 
 class CoreDriver:
-    """One member's protocol state machine, together with its etcd lease, watcher and writer.
+    """The link between etcd and the state machine that makes a replica group's membership decisions.
 
-    All callbacks run on the event loop's thread. `on_effect` receives the effects to send to the ranks, and
-    `on_handled` receives each event that the core has handled. `on_admitted` receives the job's secret, on
-    admission and whenever it changes. `on_error` receives etcd errors.
+    The state machine does no I/O. This class owns the etcd lease, the watcher and the writer that do the I/O
+    for it.
+
+    All callbacks run on the event loop's thread:
+
+    * `on_effect` receives the messages to send to the ranks.
+    * `on_handled` receives each event that the state machine has handled.
+    * `on_admitted` receives the job's secret, on admission and whenever the secret changes.
+    * `on_error` receives etcd errors.
     """
 
     def __init__(
@@ -91,7 +97,11 @@ class CoreDriver:
         self._watcher = EtcdWatcher(etcd, keys, replica_id, self.post)
 
     def start(self) -> None:
-        """Start the writer and request a lease, so that the lease exists when the group is admitted."""
+        """Start the thread that writes to etcd, and ask etcd for a lease.
+
+        The group needs the lease to register itself. Asking early means that the lease is ready when the
+        group is allowed to join.
+        """
         self.lease.start()
         self.writer.start()
 
@@ -177,21 +187,30 @@ class CoreDriver:
     # -- periodic checks - --------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Run the periodic staleness check and retry the admission. Call this method twice a second."""
+        """Check whether the cached etcd keys may be out of date. Call this method twice a second.
+
+        If the group has not been allowed to join the job yet, also ask again.
+        """
         self._check_staleness()
         if self._admitted is None:
             self._ask_admission()
 
     def etcd_age(self) -> float | None:
-        """Return the age in seconds of this keeper's view of etcd, or None if it never had a current view.
+        """Return how many seconds ago this keeper last knew that its copy of the etcd keys was up to date.
 
-        The view is current only when etcd answers *and* the core has seen all changes. A renewed lease alone
-        is not enough (I3), because the watch may not yet have delivered a quorum that excludes this member.
+        Return None if the copy has never been up to date.
+
+        Two things are required: etcd answers, and the state machine has seen all changes. A successful lease
+        renewal shows only the first (I3). For example, the other groups may have formed a quorum without this
+        group, and the watch may not have delivered that change yet.
         """
         return None if self._known_at is None else time.monotonic() - self._known_at
 
     def _check_staleness(self) -> None:
-        """Notify the state machine, ahead of other events, if the cached etcd keys may be stale (I3)."""
+        """Tell the state machine if its copy of the etcd keys may be out of date (I3).
+
+        This check runs before other events are handled, so that the state machine does not act on old data.
+        """
         heard, broken, now = self.lease.heard, self._watcher.broken_since, time.monotonic()
         if self._core.record is None or heard == 0.0:
             return

@@ -17,7 +17,11 @@ from ftkit.etcd.watch import Watch, WatchEvent
 
 
 class ConfigSeen(NamedTuple):
-    """A notice that the job's config in etcd must be checked again, because it changed or may be lost."""
+    """A notice that the keeper must read the job's shared settings from etcd again.
+
+    The notice is sent when the `config` key changes. It is also sent when the watch lists all keys afresh,
+    because etcd may have lost its data.
+    """
 
 
 class EtcdWatcher:
@@ -45,7 +49,10 @@ class EtcdWatcher:
         self._watch("members", self._keys.abort, prefix_end(self._keys.members), sections)
 
     def watch_tickets(self, on: bool) -> None:
-        """Start or stop watching `tickets/`."""
+        """Start or stop watching the requests of replica groups to be in the next quorum.
+
+        These requests are stored under `tickets/`. Only a keeper that may propose the next quorum needs them.
+        """
         if on and "tickets" not in self._watches:
             self._watch("tickets", self._keys.tickets, prefix_end(self._keys.tickets), ("tickets",))
         elif not on and "tickets" in self._watches:
@@ -100,7 +107,11 @@ class EtcdWatcher:
                 self._post(change)
 
     def _change(self, kv: KV | WatchEvent) -> ev.Changed | None:
-        """Decode a key change. Return None if it is irrelevant, such as a request to another member."""
+        """Convert a changed etcd key into an event for the state machine.
+
+        Return None if this keeper does not need the key. An example is an operator's request to another
+        replica group.
+        """
         place = self._keys.locate(kv.key)
         if place is None or (place[0] == "control" and place[1].partition("/")[2] != self._replica_id):
             return None
@@ -109,11 +120,15 @@ class EtcdWatcher:
 
 
 class StalenessDetector:
-    """The logic that decides when a keeper's view of etcd is stale (I3). Ages and times are arguments.
+    """A detector for periods in which a keeper's copy of the etcd keys may be out of date (I3).
 
-    The view becomes stale when etcd has not answered for one lease TTL, either because etcd was unreachable
-    or because this process was suspended. It becomes current again when etcd answers *and* the watches have
-    been refreshed, because changes from the gap may still be in transit.
+    The copy becomes stale when etcd has not answered for one lease TTL. Either etcd was unreachable, or this
+    process was suspended.
+
+    A new answer from etcd does not end that period, because missed changes may still be on their way. The
+    watches must also catch up.
+
+    The class reads no clock. The caller passes in all times.
     """
 
     def __init__(self, lease_ttl_s: float) -> None:
@@ -126,7 +141,13 @@ class StalenessDetector:
     def check(
         self, answer_age_s: float, now: float, *, refresh: Callable[[], None], is_fresh: Callable[[], bool]
     ) -> ev.Silence | None:
-        """Return an event if the staleness changed, otherwise None. Call `refresh` once etcd is back."""
+        """Return an event if the copy of the etcd keys has just become stale or up to date.
+
+        Otherwise return None. `answer_age_s` is the time since etcd last answered.
+
+        When etcd answers again after a gap, this method calls `refresh` to make the watches catch up. Later
+        checks call `is_fresh` to see whether they have.
+        """
         stood_still = now > self._checked + self._ttl_s
         self._checked = now
         if answer_age_s > self._ttl_s or stood_still:

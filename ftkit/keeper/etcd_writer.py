@@ -30,13 +30,18 @@ logger = logging.getLogger(__name__)
 PROOF_TTL_S = 3600
 _RETRIES = 10
 _TWICE_BYTES = 100_000
-"""The size in bytes above which a quorum and its copy for the timeline are written in two requests.
+"""The largest quorum record, in bytes, that is written twice in one etcd request.
 
-An etcd request is limited to 1.5 MB.
+Each quorum is stored once as the current quorum and once in the job's history. An etcd request is limited to
+1.5 MB, so the second copy of a large record gets a separate request.
 """
 
 Write = ev.Hold | ev.Depart | ev.PutAbort | ev.PutQuorum | ev.AckControl | Admission | Stats
-"""A task for the writer thread: a write for the state machine, an admission, or metrics to publish."""
+"""A task for the thread that writes to etcd.
+
+Most tasks are writes that the state machine asked for. The others check whether the group may join the job,
+or publish its metrics.
+"""
 
 
 class _MemberKey(NamedTuple):
@@ -50,8 +55,12 @@ class _MemberKey(NamedTuple):
 class EtcdWriter:
     """The thread that writes to etcd for one keeper.
 
-    `post` receives the results for the core (`Held`, `Vanished`, `ProposalFailed`), `Admitted`, reasons for
-    waiting, and errors. An EtcdError may be temporary. Any other error is fatal for the group.
+    The thread reports back by calling `post` with one of these:
+
+    * `Held`, `Vanished` or `ProposalFailed`: the result of a write, for the state machine.
+    * `Admitted`: the group may join the job.
+    * `Waiting`: the reason why the group must wait.
+    * An exception. An EtcdError may be temporary. Any other error ends the group.
     """
 
     def __init__(
@@ -75,7 +84,10 @@ class EtcdWriter:
         self._closed = False
         self._admission: Admission | None = None
         self._config_revision = 0
-        """The revision of the config under which the group was admitted."""
+        """The etcd revision of the job's config at the time when this group was checked against it.
+
+        The group's first registration succeeds only if the config is still at this revision.
+        """
         self._own = _MemberKey()
         self._ticket_revision = 0
         self._proof_lease = 0
@@ -97,7 +109,12 @@ class EtcdWriter:
             self._changed.notify()
 
     def note(self, event: ev.Event) -> None:
-        """Cache the watched value of the `abort` key, so that reporting a death needs no extra read."""
+        """Remember the latest value of the `abort` key, if `event` carries it. Ignore other events.
+
+        When this group dies, its keeper writes that key to stop the step that the other groups are in. The
+        write needs the key's current revision. Remembering the revision saves one read from etcd at that
+        moment.
+        """
         if isinstance(event, ev.Changed | ev.Listed) and event.section == "abort":
             found = event.found if isinstance(event, ev.Listed) else (event,)
             self._abort_seen = found[0] if found else ev.Changed("abort", "", None)
@@ -165,10 +182,12 @@ class EtcdWriter:
         self._post(answer)
 
     def _hold(self, effect: ev.Hold) -> bool:
-        """Write or delete the member key and the quorum request (ticket), unless either changed in etcd.
+        """Write or delete this group's two keys in etcd.
 
-        The write is conditional on the revisions from this keeper's last write. A delayed copy of an older
-        request, which a suspended etcd server may still execute, therefore cannot undo a newer write.
+        The member key says that the group is alive. The ticket key asks for a place in the next quorum.
+
+        The write succeeds only if neither key has changed since this keeper's last write. A suspended etcd
+        server may execute an old request late. The condition stops that request from undoing a newer write.
         """
         ticket, record, lease = effect.ticket, effect.record, self._lease.id
         if not lease and record is not None:
@@ -214,7 +233,11 @@ class EtcdWriter:
         return False
 
     def _learn(self, member: KV | None) -> bool:
-        """Record the current state of our member key. Return False if another process wrote it."""
+        """Remember what etcd holds in the key that registers this group as a member.
+
+        `member` is None if the key does not exist. Return False if the key belongs to another process with
+        the same replica id.
+        """
         self._own = _MemberKey()
         if member is None:
             return True
@@ -302,9 +325,10 @@ class EtcdWriter:
         return answer.succeeded or not self._learn(answer.found.get(self._member))
 
     def _before(self, abort: Abort) -> Unchanged | None:
-        """Return the transaction condition for writing `abort`: that the etcd key is still unchanged.
+        """Prepare to write the `abort` key, which tells all groups that a quorum has failed.
 
-        Return None if etcd already holds an abort for this quorum or a later one.
+        Return a transaction condition that fails if someone else writes the key first. Return None if no
+        write is needed, because the key already names this quorum or a later one.
         """
         # Use the cached value only once. If it is stale, the retry reads the key.
         seen, self._abort_seen = self._abort_seen, None
@@ -317,7 +341,10 @@ class EtcdWriter:
         return Unchanged(self._keys.abort, _revision(found))
 
     def _acknowledge(self, key: str) -> None:
-        """Delete an operator's request, unless a newer request has replaced it."""
+        """Delete an operator's request from etcd, to show that this group has received it.
+
+        If a new request is written to the same key during this call, the new request is kept.
+        """
         kv = self._etcd.get(key)
         if kv is not None:
             self._etcd.txn([Unchanged(key, kv.mod_revision)], [Delete(key)])
@@ -331,7 +358,10 @@ class EtcdWriter:
         return as_it_is is None or self._etcd.txn([as_it_is], [put]).succeeded
 
     def _put_quorum(self, effect: ev.PutQuorum) -> None:
-        """Write the quorum and its copy for the timeline, unless another quorum was written first."""
+        """Try to publish a new quorum in etcd, and add a copy to the job's history.
+
+        Several keepers may try this at once, and the first write wins. The others post `ProposalFailed`.
+        """
         quorum, now = effect.quorum, time.time()
         number = max(quorum.id, number_by_time(now)) if effect.by_time else quorum.id
         quorum = msgspec.structs.replace(quorum, id=number, time=quorum.time or now)

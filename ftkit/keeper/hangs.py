@@ -15,10 +15,16 @@ from ftkit.keeper.linux import signal_thread
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 SECTION_TIMEOUTS = 10
-"""The time limit of a `Manager.section` that has no limit of its own, as a multiple of `timeout`."""
+"""The default time limit of a `Manager.section` block, as a multiple of the `timeout` setting.
+
+A script uses such a block to mark slow work that must not be mistaken for a hang.
+"""
 
 SILENT_S = 0.5
-"""The seconds without a report after which a rank's watchdog thread is assumed to be blocked on the GIL."""
+"""The seconds of silence after which the keeper assumes that a rank is stuck while holding the GIL.
+
+Each rank has a watchdog thread that writes regular reports. That thread cannot run without the GIL.
+"""
 
 
 def stack_signal() -> int:
@@ -44,7 +50,11 @@ def print_stacks(pid: int, progress: RankProgress | None) -> None:
 
 
 class HangMonitor:
-    """An adapter that feeds the progress records of a group's ranks to a `HangDetector`."""
+    """A monitor that finds out whether a replica group hangs.
+
+    It summarizes what the group's ranks report about their progress. A `HangDetector` then makes the
+    decision.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self._detector = HangDetector(patience_s(settings), settings.hang_grace)
@@ -58,7 +68,11 @@ class HangMonitor:
         return self._detector.hangs
 
     def check(self, ranks: Mapping[int, RankProgress], complaint: int, passed_s: float) -> Verdict | None:
-        """Examine the ranks on this machine, and return what to do, if anything."""
+        """Check the ranks on this machine for a hang, and return what to do, if anything.
+
+        `complaint` is the id of the newest quorum in which this group kept other groups waiting, or 0.
+        `passed_s` is the time since the last check.
+        """
         self._ranks = ranks
         if not ranks:
             return None

@@ -24,7 +24,11 @@ _RETRY_S = 0.2
 
 
 class JobSize:
-    """The job's planned number of replicas, as one keeper knows it. etcd is accessed in the background."""
+    """The number of replicas that the job is planned to have.
+
+    All replica groups must compute epoch lengths and schedules from the same number, so they agree on it
+    through etcd. The etcd calls run on a background thread.
+    """
 
     def __init__(self, etcd: Etcd, keys: JobKeys, replica_id: str, lease: LeaseKeeper) -> None:
         self._etcd, self._lease = etcd, lease
@@ -32,7 +36,11 @@ class JobSize:
         self._lock = threading.Lock()
         self._agreed = 0
         self._stored_with = 0
-        """The lease with which the key was written, or is being written."""
+        """The id of the etcd lease under which this group stores its number.
+
+        etcd deletes the key when that lease expires. If the keeper has a different lease now, the key must be
+        written again.
+        """
 
     def agree(self, own: int, answer: Callable[[int], None]) -> None:
         """Call `answer` with the job's planned number of replicas.

@@ -42,7 +42,11 @@ logger = logging.getLogger(__name__)
 
 HEARTBEAT_S = 0.5
 _EXIT_STATUS_S = 0.15
-"""The seconds to wait for `liveness.py` to report a rank's exit status after its connection closes."""
+"""The seconds to wait before a rank with a closed connection is reported as dead.
+
+In this time, `liveness.py` can find the process's exit status. That status is a more useful reason than
+"connection lost".
+"""
 _DRAIN_S = 2.0
 """The seconds allowed for sending the final messages to the ranks."""
 _FOLLOW_S = 0.05
@@ -58,7 +62,11 @@ The delay keeps etcd and the CPUs free while the surviving replicas recover.
 
 
 class Keeper:
-    """The sidecar agent of one replica group. `run` returns when the group has ended."""
+    """The helper process that runs next to the training processes of one replica group.
+
+    It talks to etcd on their behalf and reports when one of them dies. `run` returns when the group has
+    ended.
+    """
 
     def __init__(self, request: msg.StartRequest, etcd: Etcd) -> None:
         """Start listening for the ranks. All other activity starts in `run`."""
@@ -79,7 +87,10 @@ class Keeper:
         self._is_member = False
         """Whether the member key has been written and the ranks have been sent `Welcome`."""
         self._is_ending = False
-        """Whether the group has died, left or been refused. The keeper may keep running to update etcd."""
+        """Whether the group has stopped training, because it died, left the job or was refused.
+
+        The keeper may run a little longer to record that in etcd.
+        """
         self._waiting = ""
         """The latest reason that the state machine gave for why no quorum has formed yet."""
         self._last_error = ("", 0.0)
@@ -89,9 +100,10 @@ class Keeper:
         self._stall = StallClock(settings.timeout)
         self._hangs = HangMonitor(settings)
         self._speaks = False
-        """Whether this member is the first member of its quorum.
+        """Whether this group comes first in the current quorum's list of members.
 
-        The first member publishes its metrics right after the first step.
+        That group publishes its metrics right after the quorum's first step, without waiting for the regular
+        interval.
         """
         self._progress: ProgressReader | None = None
         self._progress_file = request.progress_file
@@ -160,7 +172,11 @@ class Keeper:
         loop.stop()
 
     def _close(self) -> None:
-        """Send the final messages to the ranks, and delete the group's etcd keys except its exit record."""
+        """Shut the keeper down.
+
+        The ranks get their last messages, and the group's keys are deleted from etcd. Only the record that
+        the group has exited stays there.
+        """
         if self._group.goodbye() is not None:
             self._tell_all(msg.Gone())
         for peer in self._ranks.values():
@@ -242,7 +258,11 @@ class Keeper:
         )
 
     def _on_admitted(self, admitted: Admitted) -> None:
-        """Handle the group's admission, or a change of the job's secret after etcd lost its data."""
+        """Handle the answer that this group may join the job.
+
+        The first answer releases the messages that the ranks have sent so far to the state machine. A later
+        answer may carry a new job secret, if etcd has lost its data. The ranks are then sent that secret.
+        """
         before, self._admitted = self._admitted, admitted
         if before is None:
             self._feed_group()
@@ -293,7 +313,11 @@ class Keeper:
             self._end(goodbye)
 
     def _follow(self) -> None:
-        """Make the remaining ranks leave after one rank left unplanned, for example after an exception."""
+        """Tell the remaining ranks to leave the job, because one rank has left unexpectedly.
+
+        For example, the script may have raised an exception on that rank. The group cannot complete a step
+        without it.
+        """
         if self._is_ending or len(self._group.goodbyes) == self._group.size:
             return
         left = ", ".join(map(str, sorted(self._group.goodbyes)))
@@ -374,7 +398,11 @@ class Keeper:
                 self._core.feed_now(ev.Frozen(is_stopped))
 
     def _on_progress(self, ranks: dict[int, RankProgress], passed_s: float) -> None:
-        """Exclude the group from the quorum if it hangs while peers wait, and kill it if it stays hung."""
+        """Act on the latest check for a hang.
+
+        If this group hangs while other groups wait for it, the others continue without it. The group joins
+        again if it resumes within `hang_grace`. Otherwise its processes are killed.
+        """
         # In local training no step waits for a peer, and the round thread leaves a late member behind.
         if self._is_ending or not self._is_member or self._group.hellos[0].trains_locally:
             return
@@ -405,7 +433,11 @@ class Keeper:
             self._die(how, rank)
 
     def _evict(self) -> None:
-        """Kill the ranks of an evicted group if they have not exited on their own."""
+        """Kill the group's processes after a request to evict the group from the job.
+
+        The ranks first get `lease_ttl` seconds to exit on their own. Nothing is killed if the group is
+        already ending.
+        """
         if not self._is_ending:
             self._die("evicted")
             self._liveness.kill()
@@ -416,7 +448,11 @@ class Keeper:
             self._die("did not return to its new keeper", self._group.missing()[0])
 
     def _die(self, how: str, rank: int | None = None) -> None:
-        """Declare the group dead, optionally because of `rank`, unless the group is already ending."""
+        """Declare the whole replica group dead, and tell its ranks and etcd.
+
+        `how` describes the cause. `rank` is the rank that failed, if known. Nothing happens if the group is
+        already ending.
+        """
         if self._is_ending:
             return
         if rank is not None and self._group.size > 1:
@@ -466,7 +502,10 @@ class Keeper:
             return None
 
     def _on_error(self, error: Exception) -> None:
-        """Handle an error from a background thread: report a temporary etcd error, or else stop the group."""
+        """Handle an error from a background thread.
+
+        Most etcd errors may be temporary, so they are only reported. Any other error stops the group.
+        """
         # Only an operator can fix a full etcd or denied access. A joining group therefore fails immediately,
         # whereas an existing member keeps running until the problem is fixed.
         is_new = self._group.complete and not (self._is_member or self._takeover)

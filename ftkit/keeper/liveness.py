@@ -32,9 +32,10 @@ CHECK_S = 0.1
 _PRINT_S = 0.3
 """The seconds that hung ranks get to print their stacks before they are killed."""
 _MOST_S = 0.3
-"""The upper limit in seconds on the time that is counted between two checks.
+"""The most seconds that one check adds to the timers for hangs and suspensions.
 
-A longer gap may mean that the keeper itself was suspended.
+A longer gap between checks may mean that the keeper itself was suspended. That time must not count against
+the ranks.
 """
 
 
@@ -128,7 +129,11 @@ class LivenessMonitor:
                 print_stacks(process.pid, self._read(rank))
 
     def _wait_released(self, rank: int, process: _Process, mutex: RobustMutex) -> None:
-        """Wait on a dedicated thread until the kernel releases the mutex that the rank's process holds."""
+        """Wait for a rank's process to exit, and then report the exit. This runs on a separate thread.
+
+        The process holds a mutex in shared memory while it lives. The kernel releases the mutex early in the
+        exit, which wakes this thread.
+        """
         try:
             while not process.has_ended:
                 if mutex.wait(0.5) and _ends(process.pid):
@@ -166,10 +171,11 @@ class LivenessMonitor:
         return progress
 
     def _current(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
-        """Return a rank's progress record, corrected for a watchdog thread that is blocked on the GIL.
+        """Return what a rank is doing, according to its record in shared memory.
 
-        A blocked watchdog cannot update the record, so the rank is then reported as computing instead of
-        waiting.
+        A watchdog thread in the rank updates the record. If the updates have stopped, another thread probably
+        holds the GIL, and the record is out of date. The rank is then reported as computing, even if the
+        record says that it is waiting.
         """
         progress = self._read(rank)
         if progress is None or not progress.watchdog or progress.phase is StepPhase.LEAVING:
@@ -183,7 +189,11 @@ class LivenessMonitor:
     def _enforce_limit(
         self, rank: int, process: _Process, progress: RankProgress | None, passed: float
     ) -> None:
-        """Kill the group if a rank has exceeded `progress_timeout`, or the limit of its section."""
+        """Kill the group if a rank has worked for too long without making progress.
+
+        The limit is `progress_timeout`. Inside a `Manager.section` block, the limit of that block applies
+        instead. Time spent waiting for a collective does not count.
+        """
         # Voting also counts as work: if no collective is pending, the training thread itself is stuck.
         works = progress is not None and progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING)
         if progress is None or not works or progress.pending or progress.since != process.since:

@@ -33,7 +33,10 @@ class StartRequest:
     parent: int
     """The pid of the trainer that started the keeper."""
     launch: tuple[str, str] = ("", "")
-    """The status pipe of `ftkit launch`, and the launcher's name for this group (see `news.py`)."""
+    """Where to send status messages for `ftkit launch` (see `news.py`).
+
+    The first item is the path of the launcher's pipe. The second is the launcher's name for this group.
+    """
     takeover: bool = False
     """Whether this keeper replaces a dead one, in which case the group is already a member."""
 
@@ -56,24 +59,44 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     """The pid namespace in which `pid` is valid (see `pid_space`)."""
     host: str
     transport: str
-    """The address of this rank's state transfer server."""
+    """The address at which other replicas can download this rank's training state."""
     rendezvous: str = ""
     """The host:port of the rendezvous store (rank 0 only)."""
     fingerprint: str = ""
     layout: tuple[str, ...] = ()
-    """One `name shape dtype` line per model tensor (rank 0 only), used to explain a mismatch."""
+    """A description of the model, with one `name shape dtype` line per tensor. Only rank 0 sends it.
+
+    If the model differs from the job's, these lines let the error message name the tensor.
+    """
     cut: str = ""
-    """A digest of this rank's sharding layout, or "" if all groups must shard the model identically."""
+    """A hash of which slices of the model this rank holds.
+
+    It is "" if all replica groups must shard the model in the same way.
+    """
     user_data: dict[str, str] = {}
     trains_locally: bool = False
-    """Whether the group uses LocalSGD or DiLoCo, so that each manager step is a synchronization round."""
+    """Whether the group uses LocalSGD or DiLoCo.
+
+    The replicas then synchronize only after several optimizer steps. The manager counts each synchronization
+    as one step.
+    """
     running: Quorum | None = None
-    """The last quorum that the previous keeper offered to the rank."""
+    """The quorum that the rank is in or is about to enter.
+
+    A replacement keeper learns from this field what the previous keeper told the rank.
+    """
     run: Run = Run()
     may_be_left_out: bool = False
-    """Whether the script can skip this training run if its peers are already in a later one."""
+    """Whether the script can skip the current training.
+
+    A script may run several trainings one after another. A restarted group may find that the others have
+    moved on to a later one.
+    """
     planned_replicas: int = 0
-    """The size of the job that an earlier keeper has reported to the rank, or 0."""
+    """The planned number of replicas, if the rank has already received it from a keeper, and otherwise 0.
+
+    A replacement keeper takes the number from here.
+    """
 
 
 class Size(msgspec.Struct, frozen=True, tag="size"):
@@ -97,12 +120,16 @@ class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag="heartbeat"):
-    """The keeper's message to each rank, twice a second. A keeper that is silent for seconds is replaced."""
+    """A sign of life that the keeper sends to each rank twice a second.
+
+    If rank 0 hears nothing for several seconds, it starts a new keeper.
+    """
 
     etcd_age_s: float | None
-    """The age in seconds of the keeper's view of etcd, or None if it never had a current view.
+    """The seconds since the keeper last knew that its copy of the etcd keys was up to date.
 
-    The rank stops committing steps when the age exceeds `outage_grace` (I3).
+    The value is None if the copy has never been up to date. The rank stops committing steps when the value
+    exceeds `outage_grace` (I3).
     """
 
 
@@ -112,7 +139,10 @@ class Refused(msgspec.Struct, frozen=True, kw_only=True, tag="refused"):
     error: str
     message: str
     user_data: dict[str, str] = {}
-    """The user data of a member that is already in a later training run, if the error is `Overtaken`."""
+    """The `user_data` of a replica group that has already moved on to a later training of the script.
+
+    It is set only if the error is `Overtaken`.
+    """
 
 
 class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):

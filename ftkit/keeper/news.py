@@ -14,7 +14,10 @@ import msgspec
 
 _MOST_NAMES = 8
 _LONGEST = 1000
-"""The maximum characters in a reason. Concurrent pipe writes are atomic only up to 4,096 bytes."""
+"""The maximum length, in characters, of the text that says why a group waits.
+
+Several keepers write to the same pipe. Messages above 4,096 bytes could get mixed with each other.
+"""
 
 
 class Waits(msgspec.Struct, frozen=True, tag="waits"):
@@ -36,7 +39,10 @@ class Formed(msgspec.Struct, frozen=True, tag="formed"):
 
 
 class Trains(msgspec.Struct, frozen=True, tag="trains"):
-    """The message that the group has committed its first step in a quorum."""
+    """The message that the group is training again, or for the first time.
+
+    It is sent when the group completes its first step after the job's membership has changed.
+    """
 
     group: str
     step: int
@@ -65,7 +71,10 @@ News: TypeAlias = Waits | Formed | Trains | Ends | EtcdAnswers
 
 
 class Herald:
-    """The sender of status messages for one group, under the name that the launcher gave it."""
+    """The sender of one replica group's status messages to `ftkit launch`.
+
+    Each message carries the launcher's name for the group, so that the launcher knows who sent it.
+    """
 
     def __init__(self, pipe: str, group: str) -> None:
         """Create a sender. `pipe` is empty if the group was not started by a launcher."""

@@ -25,9 +25,10 @@ logger = logging.getLogger(__name__)
 
 _SLOT = 256
 _RECORD = struct.Struct("<Qqqiidqddqqqq?id48sQ")
-"""The binary layout of `RankProgress`, followed by a copy of its write counter `mark`.
+"""The binary layout of one `RankProgress` in shared memory.
 
-A reader detects a write in progress because the two counters then differ.
+The write counter `mark` is stored twice, at the start and at the end. If a reader sees two different
+counters, the rank was in the middle of a write.
 """
 _MUTEX_AT = _SLOT - SIZE
 
@@ -55,30 +56,40 @@ class RankProgress(msgspec.Struct):
     pending: int = 0
     """The number of collectives that are waiting for peers."""
     since: float = 0.0
-    """The time at which the phase began, or of the latest other sign of progress."""
+    """The monotonic time at which the rank last made progress, for example by starting a new phase."""
     inner_steps: int = 0
-    """The number of local optimizer steps with LocalSGD or DiLoCo, where the manager counts only rounds."""
+    """The number of optimizer steps that the rank has made with LocalSGD or DiLoCo.
+
+    These steps are counted separately, because the manager counts only the synchronizations between replicas.
+    """
     compute_s: float = 0.0
     """The total compute time of all committed steps. `wait_s` is their total waiting time."""
     wait_s: float = 0.0
     bytes_healed: int = 0
     committed: int = 0
     drifted: int = 0
-    """The number of times that the rank was healed because its state had diverged from its peers."""
+    """How often the rank's training state was found to differ from that of the other replicas.
+
+    Each time, the rank replaced its state with a copy from a peer.
+    """
     drifted_at: int = 0
     """The step at which the state last diverged."""
     blocked: bool = False
     """Whether a collective has been waiting for peers for longer than a short threshold."""
     watchdog: int = 0
-    """The kernel's id of the thread that reports `pending` and `blocked`, or 0."""
+    """The kernel's id of the rank's watchdog thread, or 0.
+
+    That background thread keeps `pending` and `blocked` up to date. The keeper signals it to make a hung rank
+    print its stacks.
+    """
     section_s: float = 0.0
-    """The time limit of the current section, or 0 if it has none."""
+    """The time limit in seconds of the `Manager.section` block that the script is in, or 0 for none."""
     section: bytes = b""
-    """The name of the current section. The record truncates it to 48 bytes."""
+    """The name of the `Manager.section` block that the script is in. Only 48 bytes are stored."""
 
     @property
     def section_name(self) -> str:
-        """The name of the current section, or "" outside of a section."""
+        """The name of the `Manager.section` block that the script is in, or "" outside such a block."""
         return self.section.decode(errors="ignore")
 
 
@@ -114,7 +125,10 @@ class _Slots:
         self.memory = mmap.mmap(self._descriptor, 0)
 
     def mutex(self, rank: int) -> RobustMutex:
-        """Return the mutex that a rank holds while it is alive. The mutex stays usable after `close`."""
+        """Return the mutex that a rank keeps locked for as long as its process lives.
+
+        The keeper waits on this mutex to notice the rank's exit. The mutex stays usable after `close`.
+        """
         return RobustMutex(mmap.mmap(self._descriptor, 0), rank * _SLOT + _MUTEX_AT)
 
     def close(self) -> None:

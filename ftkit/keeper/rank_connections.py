@@ -26,7 +26,11 @@ def listen_for_ranks(
     heard: Callable[[Peer, msg.ToKeeper], None],
     left: Callable[[Peer, str], None],
 ) -> Server:
-    """Start a server whose thread passes messages to `heard` and reasons for disconnects to `left`."""
+    """Start the server to which the group's ranks connect.
+
+    The server's thread calls `heard` with each message from a rank. When a connection closes, the thread
+    calls `left` with the reason.
+    """
     deadline = time.monotonic() + (_PORT_S if port else 0.0)
 
     def decode(peer: Peer, body: bytes) -> None:

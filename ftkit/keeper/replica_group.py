@@ -27,9 +27,15 @@ class ReplicaGroup:
         self._wants: dict[int, ev.Want] = {}
         self._entered: dict[int, ev.Entered] = {}
         self._urgent: list[ev.Event] = []
-        """The `Failed` and `Leaving` events of individual ranks that `news` has not returned yet."""
+        """The `Failed` and `Leaving` messages that the next call of `news` will return.
+
+        One rank's message is enough for these events, so they do not wait for the other ranks.
+        """
         self._merged: list[ev.Event] = []
-        """The events that `news` merged last time, kept so that each is returned only once."""
+        """The events that all ranks agreed on at the last call of `news`.
+
+        The next call compares against this list, so that it does not return the same event again.
+        """
 
     def joined(self, hello: msg.Hello) -> str | None:
         """Add a rank that has connected. Return an error message if the rank is invalid or a duplicate."""
@@ -50,12 +56,19 @@ class ReplicaGroup:
         return [r for r in range(self.size) if r not in self.hellos]
 
     def cut(self) -> str:
-        """Return a digest of the group's sharding layout, or "" if all groups must shard identically."""
+        """Return a hash of how the model is sharded over this group's ranks.
+
+        Return "" if all replica groups must shard the model in the same way.
+        """
         parts = [self.hellos[rank].cut for rank in range(self.size)]
         return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32] if all(parts) else ""
 
     def ready(self) -> ev.Ready:
-        """Return the state machine's first event. Call this method after all ranks have connected."""
+        """Return the event that introduces this group to the state machine.
+
+        The event holds the group's name, addresses and model fingerprint. Call this method only after all
+        ranks have connected.
+        """
         first = self.hellos[0]
         record = Record(
             replica_id=self._replica_id,
@@ -92,9 +105,10 @@ class ReplicaGroup:
         return [*urgent, *(event for event in self._merged if event not in before)]
 
     def _merged_entered(self) -> ev.Entered | None:
-        """Return the quorum that all ranks are in.
+        """Return an event that names the quorum that all ranks have entered.
 
-        The result includes a state version once all ranks have committed a step.
+        Return None if the ranks are not all in the same quorum. Once every rank has committed a step in that
+        quorum, the event also says how far training has come.
         """
         said = list(self._entered.values())
         if len(said) < self.size or len({e.quorum_id for e in said}) > 1:
@@ -127,12 +141,20 @@ class ReplicaGroup:
         return bool(self._wants)
 
     def offered(self) -> None:
-        """Record that a quorum was offered, and clear the ranks' requests if every rank has sent one."""
+        """Record that the ranks have been told about a new quorum.
+
+        If every rank had asked for a quorum, those requests are now answered and are deleted. Otherwise they
+        are kept.
+        """
         if len(self._wants) == self.size:
             self._wants.clear()
 
     def goodbye(self) -> ev.Goodbye | None:
-        """Return the group's `Goodbye` once all ranks have left or one left unexpectedly, else None."""
+        """Return one `Goodbye` message for the whole group, or None if the group has not left yet.
+
+        Normally the group has left when all its ranks have. If a rank left unexpectedly (`deserted`), the
+        other ranks are not waited for.
+        """
         if not self.goodbyes or (len(self.goodbyes) < self.size and not self.deserted):
             return None
         said = [self.goodbyes[r] for r in sorted(self.goodbyes)]

@@ -20,7 +20,10 @@ SIZE = 64
 _SHARED = _ROBUST = 1
 _C = ctypes.CDLL(None)
 _KEPT: list[mmap.mmap] = []
-"""The mappings whose mutex this process holds. The kernel accesses them when the holding thread exits."""
+"""The shared memory regions in which this process holds a mutex.
+
+The list keeps the regions mapped. The kernel needs them to release the mutex when the holding thread exits.
+"""
 
 
 class _Time(ctypes.Structure):

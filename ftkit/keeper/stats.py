@@ -13,7 +13,10 @@ from ftkit.etcd.keys import Stats
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 FOLLOW_UP_S = 2.0
-"""The seconds after an important change until the next publication, which shows the new step rate."""
+"""The seconds until the metrics are published again after an important change.
+
+The metrics are first published at the change itself. Only the second publication can show the new step rate.
+"""
 BEHIND_S = 2.0
 """The seconds that the other ranks of a group must wait for a rank before it is reported as lagging."""
 
@@ -70,12 +73,19 @@ def describe_behind(ranks: Sequence[RankProgress | None], stopped: Set[int], now
 
 
 def _place(progress: RankProgress) -> tuple[int, bool]:
-    """Return a sort key for a rank's progress: its step, and whether it has reached the commit vote."""
+    """Return a value for comparing how far the ranks have come.
+
+    A rank at a higher step is further. Within a step, a rank is further if it has reached the final vote on
+    whether to commit the step.
+    """
     return progress.version.step, progress.phase is StepPhase.VOTING
 
 
 class StallClock:
-    """The time since a group last committed a step, or made a local optimizer step in LocalSGD or DiLoCo."""
+    """A clock that measures how long a replica group has gone without completing a step.
+
+    With LocalSGD or DiLoCo, each local optimizer step also resets the clock.
+    """
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
@@ -91,7 +101,11 @@ class StallClock:
 
 
 class StatsSchedule:
-    """The schedule for publishing metrics, together with the last published reading."""
+    """A timer that decides when to publish a group's metrics.
+
+    It also remembers the progress at the last publication, from which rates such as steps per second are
+    computed.
+    """
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
@@ -100,11 +114,16 @@ class StatsSchedule:
         self._news: object = None
 
     def due(self, progress: RankProgress, news: object, now: float) -> tuple[RankProgress, float] | None:
-        """Return None unless it is time to publish the metrics.
+        """Return None if it is too early to publish the metrics.
 
-        Otherwise return rank 0's progress at the previous publication, and the seconds since that
-        publication. The metrics are due immediately if `news` has changed, if the rank has healed, or if the
-        rank has committed its first step.
+        Otherwise return two values: rank 0's progress at the previous publication, and the seconds since
+        then.
+
+        Three things make the metrics due at once:
+
+        * `news` differs from its value at the previous publication.
+        * The rank has copied training state from a peer.
+        * The rank has committed its first step.
         """
         news = (news, progress.bytes_healed, progress.committed > 0)
         if news != self._news:
