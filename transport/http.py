@@ -96,9 +96,15 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._same_host = same_host
         self._board = Board()
         self._spare: torch.Tensor | None = None
-        """The buffer of the last snapshot, which the next snapshot reuses."""
+        """A buffer that is left over from the last `publish(..., snapshot=True)`.
+
+        The next snapshot is copied into it, which avoids a new allocation.
+        """
         self.sender: Sender | None = None
-        """The function that sends a published state over a process group at a fetching peer's request."""
+        """An optional function that sends the published state over a process group instead of HTTP.
+
+        It is called when another process asks for that kind of transfer. `DistributedTransport` sets it.
+        """
         self._lock = threading.Lock()
         self._fetches: set[Fetch | ShardedFetch] = set()
         self._unwanted = ""
@@ -175,9 +181,10 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._withdraw(whole=True, keep=keep)
 
     def _withdraw(self, *, whole: bool, keep: bool = True) -> None:
-        """Stop serving the chunks that this process has fetched to other fetching processes.
+        """Stop serving data to other processes.
 
-        If `whole` is true, also withdraw the state that this process has published.
+        After a fetch with `joiners`, this process keeps serving the downloaded chunks. That always stops. If
+        `whole` is true, the state that was passed to `publish` is withdrawn as well.
         """
         for publication in self._board.retire(whole=whole):
             may_linger = keep and self._linger_s > 0 and not self._closed and publication.whole
@@ -238,10 +245,12 @@ class HTTPTransport(DeprecatedHTTPNames):
     ) -> object:
         """Receive this rank's part of a sharded state into `into`, resharding it if necessary.
 
-        `shards` has one entry per rank of a source replica: the addresses of the processes that hold that
-        rank's shard. DTensors (FSDP2) may be sharded differently in `into` than at the sources, or may be
-        unsharded. Only the bytes that this rank needs are fetched, and contiguous slices are received
-        directly in place. DTensors must already exist in `into`.
+        `shards` has one entry for each rank of the sending replica. Each entry lists the addresses of the
+        processes that hold that rank's shard.
+
+        The DTensors (FSDP2) in `into` must already exist. They may be sharded differently than at the
+        sources, or may be unsharded. Only the bytes that this rank needs are fetched. Contiguous slices are
+        received directly in place.
         """
         fetch = ShardedFetch(
             shards,

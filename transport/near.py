@@ -30,14 +30,21 @@ DONE: Final = b"\r\n"
 MAX_PLACE: Final = 1 << 20
 _IOV: Final = 1024
 _PROBE: Final = np.frombuffer(bytearray(os.urandom(16)), np.uint8)
-"""Random bytes that a joiner reads to verify that it accesses the memory of the right process."""
+"""Random bytes with which a client tests whether it can read this process's memory.
+
+The server sends the address and the value of these bytes. If the client reads the same value at that address,
+it has reached the right process.
+"""
 
 Piece = tuple[int, int]
 """An address and a number of bytes."""
 
 
 def place_of(views: Iterable[memoryview]) -> bytes | None:
-    """Return JSON with this process's ID and the addresses of `views`, or None if the JSON is too long."""
+    """Describe where the buffers `views` lie in memory, so that another process can read them.
+
+    The result is JSON with this process's ID and the addresses. It is None if the JSON would be too long.
+    """
     pieces = [_piece(view) for view in views]
     place = {"pid": os.getpid(), "pieces": pieces, "probe": [*_piece(_PROBE.data), _PROBE.tobytes().hex()]}
     raw = json.dumps(place).encode()
@@ -86,7 +93,10 @@ def _vectors(pieces: Sequence[Piece]) -> ctypes.Array[_Vector]:
 
 
 def rest_of(pieces: Sequence[Piece], nbytes: int) -> list[Piece]:
-    """Return the memory ranges that remain of `pieces` after the first `nbytes` bytes in total."""
+    """Return what is left to read after a partial read of `nbytes` bytes.
+
+    `pieces` and the result are lists of `(address, length)` pairs.
+    """
     for index, (address, length) in enumerate(pieces):
         if nbytes < length:
             return [(address + nbytes, length - nbytes), *pieces[index + 1 :]]

@@ -41,15 +41,20 @@ GREETING_S = 10.0
 _LENGTH: Final = struct.Struct("!I")
 _NONCE: Final = 32
 _PROVEN: Final = _NONCE + 32
-"""The byte offset of the client's identification in the client's first message.
+"""The length of the authentication data at the start of a client's first message.
 
-The identification follows the nonce and the HMAC that proves knowledge of the token.
+That data is a random nonce and an HMAC. The rest of the message is the client's `hello`, which says who the
+client is.
 """
 _SLICE_S: Final = 0.02
 _SEND_S: Final = 10.0
 """The seconds after which a send fails if the peer accepts no data."""
 BAD_MESSAGE: Final = (OSError, ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
-"""The exceptions that an invalid message may cause. The server then closes that connection."""
+"""The exceptions that the server treats as a fault of one client.
+
+Handling an invalid message may raise any of them. The server then closes that client's connection and keeps
+running.
+"""
 
 Sock = TypeVar("Sock", bound=socket.socket)
 
@@ -62,10 +67,10 @@ _private: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def private(sock: Sock) -> Sock:
-    """Register a socket to be closed in forked child processes, and return the socket.
+    """Make sure that forked child processes close their copy of this socket, and return the socket.
 
-    Otherwise a child that outlives this process, such as a DataLoader worker, would keep the connection open,
-    and the peer would not notice that this process has exited.
+    A child, such as a DataLoader worker, can outlive this process. Its copy would keep the connection open.
+    The other side would then not notice that this process has exited.
     """
     _private.add(sock)
     return sock
@@ -90,7 +95,11 @@ def listen(host: str, port: int = 0) -> socket.socket:
 
 
 def accept(listener: socket.socket) -> socket.socket | None:
-    """Accept a connection, or return None if it has already closed or resources are exhausted."""
+    """Accept an incoming connection, and return its socket.
+
+    Return None if the client has already given up. The result is also None if this process has run out of
+    file descriptors or memory.
+    """
     try:
         return private(listener.accept()[0])
     except (BlockingIOError, ConnectionError):
@@ -149,7 +158,11 @@ def _wait(sock: socket.socket, event: int, deadline: float, check: Callable[[], 
 
 
 def set_options(sock: socket.socket, lost_s: int = 60) -> None:
-    """Disable Nagle's algorithm, and detect within `lost_s` seconds that the remote host is gone."""
+    """Configure a socket for low latency and for detecting a dead host.
+
+    Small messages are sent at once (`TCP_NODELAY`). If a remote host stops responding, the connection fails
+    within `lost_s` seconds.
+    """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if sock.family == socket.AF_UNIX:
         return
@@ -181,14 +194,20 @@ def cut(sock: socket.socket) -> None:
 
 
 def frame(body: bytes) -> bytes:
-    """Return a message with its length prefix."""
+    """Prepare a message for sending, by putting its length in front of it.
+
+    TCP has no message boundaries. The length tells the receiver where the message ends.
+    """
     if len(body) > MAX_FRAME:
         raise Refused(f"a message of {len(body)} bytes is longer than the limit of {MAX_FRAME} bytes")
     return _LENGTH.pack(len(body)) + body
 
 
 def take_frame(inbox: bytearray, limit: int) -> bytes | None:
-    """Remove and return the first message in the buffer, or None if it is incomplete."""
+    """Remove the first message from `inbox`, the buffer of received bytes, and return the message.
+
+    Return None if the message has not fully arrived. Raise `Refused` if it is longer than `limit` bytes.
+    """
     if len(inbox) < _LENGTH.size:
         return None
     (length,) = _LENGTH.unpack_from(inbox)
@@ -203,16 +222,22 @@ def take_frame(inbox: bytearray, limit: int) -> bytes | None:
 
 
 def prove(token: bytes, side: str, nonces: bytes, hello: bytes) -> bytes:
-    """Return the HMAC with which the client or the server (`side`) proves that it knows the token.
+    """Compute the HMAC that proves knowledge of the shared secret `token`, without revealing it.
 
-    The HMAC covers the connection's nonces and the client's `hello` message, so it cannot be replayed.
+    `side` says whether the client or the server gives the proof. The HMAC also covers this connection's
+    random `nonces` and the client's `hello` message. A recorded proof is therefore useless on another
+    connection.
     """
     # Including the side prevents a peer from reflecting a proof.
     return hmac.digest(token, f"ftkit 2|{side}|".encode() + nonces + hello, "sha256")
 
 
 class Connection:
-    """A client's connection to a `Server`. `send` and `cut` are thread-safe; only one thread may `recv`."""
+    """The client's end of a connection to a `Server`.
+
+    Several threads may send at once, and any thread may shut the connection down. Only one thread may call
+    `recv`.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         """Wrap a connected socket; see `connect`."""
@@ -232,10 +257,10 @@ class Connection:
             raise
 
     def recv(self, deadline: float | None = None, check: Callable[[], None] | None = None) -> bytes:
-        """Return the next message.
+        """Wait for the next message, and return it.
 
-        Raises TimeoutError at the deadline, keeping any partial message, and another OSError if the
-        connection closes.
+        At the deadline, raise TimeoutError. A partly received message is kept for the next call. If the
+        connection closes, raise another OSError.
         """
         while (body := take_frame(self._inbox, MAX_FRAME)) is None:
             try:
@@ -265,7 +290,11 @@ def connect(
     check: Callable[[], None] | None = None,
     lost_s: int = 60,
 ) -> Connection:
-    """Connect to a `Server` and authenticate both sides; see `dial` and `set_options` for the arguments."""
+    """Connect to a `Server`, and check that both sides know the shared secret `token`.
+
+    `hello` tells the server who this client is. See `dial` for `deadline` and `check`, and `set_options` for
+    `lost_s`.
+    """
     connection = Connection(dial(host, port, deadline=deadline, check=check))
     try:
         set_options(connection.sock, lost_s)
@@ -289,20 +318,29 @@ class Peer:
     """A client that has connected to a `Server`."""
 
     def __init__(self, server: Server, sock: socket.socket, until: float) -> None:
-        """Create the record of a new client, which must authenticate before the monotonic time `until`."""
+        """Create the server's record of a client that has just connected.
+
+        The client must authenticate before `until`, which is a `time.monotonic()` value.
+        """
         self.sock, self.until = sock, until
         self.nonce, self.limit = os.urandom(_NONCE), MAX_GREETING
         self.inbox, self.outbox = bytearray(), bytearray()
         self._server = server
 
     def send(self, body: bytes) -> None:
-        """Queue a message from any thread without blocking; it is dropped if the connection has closed."""
+        """Queue a message for this client, without blocking.
+
+        Any thread may call this method. The message is dropped if the connection has closed.
+        """
         with self._server.lock:
             self.outbox += frame(body)
             self._server.flush(self)
 
     def close(self, timeout_s: float = 0.0) -> None:
-        """Shut the connection down from any thread, once all data is sent or `timeout_s` has passed."""
+        """Shut the connection down once the queued messages are sent.
+
+        The wait for those messages lasts at most `timeout_s` seconds. Any thread may call this method.
+        """
         with self._server.lock:
             self._server.lock.wait_for(lambda: not self.outbox, timeout_s)
         cut(self.sock)
@@ -343,11 +381,17 @@ class Server:
         self._listener = listen(host, port)
         self.port = int(self._listener.getsockname()[1])
         self.lock = threading.Condition()
-        """The lock for the peers' sockets and send buffers. It is notified when a buffer empties."""
+        """The lock that protects the clients' sockets and their queues of outgoing data.
+
+        It is a condition variable. Waiting threads are woken when a queue becomes empty.
+        """
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._strangers: dict[Peer, None] = {}
-        """The unauthenticated peers, oldest first."""
+        """The clients that have connected but have not authenticated yet, oldest first.
+
+        The oldest one is disconnected when there are too many.
+        """
         self._thread: threading.Thread | None = None
         self._closed = False
 
@@ -368,7 +412,11 @@ class Server:
             self._thread.join(5.0)
 
     def turn(self, timeout_s: float | None) -> None:
-        """Wait up to `timeout_s` for activity, then serve all sockets that are ready."""
+        """Run one iteration of the server's event loop.
+
+        Wait up to `timeout_s` seconds for network activity. Then handle new connections and all sockets that
+        are ready.
+        """
         for key, events in self._selector.select(timeout_s):
             if key.data is not None:
                 self._attend(key.data, events)

@@ -58,7 +58,10 @@ UNDER_WAY: Final = 4
 It is large enough to keep the process group busy, and small enough to limit the memory for temporary copies.
 """
 MAX_STATES: Final = 1 << 10
-"""The maximum number of states that one rank may receive at once, each with its own message tags."""
+"""The maximum number of transfers that one rank may receive at the same time.
+
+Each transfer needs its own range of send/receive tags. This is the number of such ranges.
+"""
 TAGS: Final = 1 << 20
 
 
@@ -202,8 +205,9 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
     def _take(self, group: Group, context: FetchContext) -> Generator[int, None, None]:
         """Receive the whole state over the process group, and yield the size of each message.
 
-        The sender is the source that sent the manifest. Yield nothing if that source cannot use the group, or
-        if its memory can be read directly.
+        An HTTP request asks the source that sent the manifest to start sending. Nothing is yielded if that
+        source cannot use the group. The group is also skipped for a source on this host whose memory can be
+        read directly.
         """
         manifest, _, destination = context.work
         assert context.reference is not None
@@ -238,7 +242,11 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
             context.drop_link(link)
 
     def _send(self, publication: Publication, name: str, to: int, tag: int) -> int | None:
-        """Start sending a whole state to a group member; return our rank, or None if that is impossible."""
+        """Start a background thread that sends the whole state to rank `to` of the process group.
+
+        Return this process's rank, so that the receiver knows whom to receive from. Return None if the group
+        cannot be used for this transfer.
+        """
         group = self._group
         if group is None or group.ended or name != group.name or to == group.rank:
             return None
@@ -270,7 +278,11 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
 
 
 def messages(manifest: Manifest) -> Iterator[tuple[int, int]]:
-    """Yield the byte range of each message; sender and receiver compute the same ranges."""
+    """Split the state's bytes into messages, and yield the byte range of each message.
+
+    Large tensors are split, and small tensors are packed together. The sender and the receiver both call this
+    function, so their sends and receives match.
+    """
     start = 0
     for block in manifest.blocks:
         end = block.offset + block.nbytes
@@ -287,7 +299,11 @@ def messages(manifest: Manifest) -> Iterator[tuple[int, int]]:
 
 
 def _seal() -> torch.Tensor:
-    """Return the final message, which confirms that the source's memory has stayed unchanged."""
+    """Return the one-byte message that ends a transfer.
+
+    The source sends it after all data. Its arrival tells the receiver that the source's tensors did not
+    change during the transfer.
+    """
     return torch.zeros(1, dtype=torch.uint8, device="cpu")
 
 

@@ -82,7 +82,11 @@ class ThreadPool:
         return task
 
     def _back(self, thread: _Thread) -> bool:
-        """Take back a thread that has finished its task, and return whether it should wait for another."""
+        """Return a thread to the pool after its task has finished.
+
+        The result is True if the thread should wait for another task. It is False if the thread should exit,
+        because the pool is closed or has enough idle threads.
+        """
         with self._lock:
             if self._closed or len(self._idle) >= MAX_IDLE:
                 return False

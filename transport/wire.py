@@ -102,7 +102,10 @@ def is_gone(sock: socket.socket) -> bool:
 
 
 def advance(views: Sequence[memoryview], n: int) -> list[memoryview]:
-    """Return the views without their first `n` bytes."""
+    """Return the parts of the buffers `views` that remain after a read of `n` bytes.
+
+    The next read can then continue where the last one stopped.
+    """
     for index, view in enumerate(views):
         if n < len(view):
             return [view[n:], *views[index + 1 :]]

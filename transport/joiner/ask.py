@@ -25,7 +25,10 @@ class NotPublished(Exception):
 
 
 class OtherLayout(VersionMismatch):
-    """The source serves the right version, but its byte layout differs from that in the fetch's manifest."""
+    """Two sources serve the same version of a state, but arrange its bytes differently.
+
+    A byte range would mean different data at each source. The fetch therefore cannot use both.
+    """
 
 
 TROUBLE: Final = (NotPublished, Lost, Garbled, SourceError, wire.Stalled)

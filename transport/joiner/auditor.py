@@ -23,7 +23,11 @@ PAUSE_S: Final = 0.05
 
 
 class Auditor:
-    """The thread that downloads the expected chunk checksums, using a separate connection."""
+    """The thread that downloads the checksums, while other threads download the data.
+
+    The data is split into chunks, and each chunk is verified against one checksum. This thread uses its own
+    connection.
+    """
 
     def __init__(self, context: FetchContext) -> None:
         self.context = context
@@ -55,7 +59,11 @@ class Auditor:
                 self.context.drop_link(link)
 
     def _choose(self) -> Source:
-        """Wait for a live source and return it, preferring the source that sent the manifest."""
+        """Choose the source to ask for checksums, and wait if none is usable.
+
+        The source with the fewest failed checksum requests is chosen. In a tie, the source that sent the
+        manifest wins.
+        """
         context = self.context
         while True:
             self.context.check()

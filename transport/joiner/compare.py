@@ -21,16 +21,20 @@ from transport.joiner.link import Link
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
 
 BATCH: Final = 4
-"""The number of chunk checksums to ask for in one request.
+"""The number of checksums to ask a source for in one request.
 
-The number is small because a source with a slow disk must read and hash that many chunks before the request
-times out.
+The source may have to read and hash one chunk of data for each checksum. The number is small, so that even a
+source with a slow disk answers in time.
 """
 
 
 @dataclass(slots=True)
 class _Offer:
-    """The manifest and the chunk checksums that have been received from one source so far."""
+    """What one source has reported about its content so far.
+
+    This is the list of tensors (the manifest) and the checksums of the data. These reports are compared to
+    detect sources that serve different files.
+    """
 
     address: str
     manifest: Manifest | None = None
@@ -40,9 +44,10 @@ class _Offer:
 def compare_sources(
     sources: Sequence[str], version: str, make_link: Callable[..., Link], deadline: float
 ) -> None:
-    """Raise `VersionMismatch` if two sources serve different layouts or bytes.
+    """Check that all sources serve the same content, and raise `VersionMismatch` if they do not.
 
-    Sources that fail or lack the requested `version` are left to the fetch, which tolerates them.
+    Both the arrangement of the bytes and their checksums are compared. A source that fails or lacks `version`
+    is ignored here. The download itself copes with such sources.
     """
     offers = [_Offer(address) for address in dict.fromkeys(sources)]
     if len(offers) < 2:

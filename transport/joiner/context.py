@@ -48,7 +48,11 @@ class Source:
     address: str
     turn: int
     ready: bool = False
-    """True once the source has confirmed that it has the version, in the layout of the manifest."""
+    """Whether the source is ready for data requests.
+
+    The source must first confirm that it has the requested version. Its bytes must also be arranged as the
+    fetch expects.
+    """
     dead: SourceError | None = None
     last: str = "not asked yet"
     num_lost: int = 0
@@ -63,9 +67,10 @@ class Source:
     busy_s: float = 0.0
     resume_at: float = 0.0
     peer: Peer | None = None
-    """The status of the source if the source is itself still fetching the state, and otherwise None.
+    """The download progress of this source, if the source has not got the whole state itself.
 
-    Such a source serves only the chunks that it has verified.
+    Processes that download the same state can serve verified chunks to each other. The value is None for an
+    ordinary source.
     """
 
     def received(self, nbytes: int) -> None:
@@ -100,14 +105,19 @@ class Settings:
     min_rate: float = 0.0
     """The rate in bytes per second below which a warning about a source is logged."""
     stream: Callable[[FetchContext], Generator[int, None, None]] | None = None
-    """An optional function that receives the whole state in one transfer, without verifying checksums.
+    """An optional alternative to downloading the state chunk by chunk over HTTP.
 
-    The function is a generator that yields the size in bytes of each piece that it has received.
+    The function receives the whole state at once, for example over a process group. It verifies no checksums.
+    It is a generator, and yields the size in bytes of each piece that arrives.
     """
     report_chunks: bool = False
     """Whether to wake the calling thread after each chunk, so that it can report progress."""
     slow_s: float = 0.5
-    """The minimum number of seconds before an idle connection may take over a slow range of chunks."""
+    """The grace period in seconds for a slow request while other connections are idle.
+
+    A request that is late by more than this period may be cancelled. Another source then sends the rest of
+    the data.
+    """
 
 
 class FetchContext:
@@ -118,7 +128,10 @@ class FetchContext:
         self.started = time.monotonic()
         self.deadline = self.started + deadline_s
         self.found = self.started
-        """The time at which a source first offered the state, which ends the initial wait for a source."""
+        """The time at which the first source answered with a description of the state.
+
+        Before that time, the fetch was only waiting for a source.
+        """
         self.changed = threading.Condition()
         self.sources = [Source(address, turn) for turn, address in enumerate(dict.fromkeys(sources))]
         self.peers: list[Source] = []
@@ -128,13 +141,23 @@ class FetchContext:
         """
         self.swarm: Swarm | None = None
         self.share: Publication | None = None
-        """The verified chunks that this process serves to other processes that fetch the same version."""
+        """The part of the state that this process offers to others while it is still downloading.
+
+        Each chunk is added once its checksum is verified. Other processes that need the same version can then
+        get the chunk from here.
+        """
         self.manifest: Manifest | None = None
         self.reference: Source | None = None
-        """The source that sent the manifest."""
+        """The source that described the state to this process, by sending the manifest.
+
+        This source is also the first choice for the checksums.
+        """
         self.destination: Destination | None = None
         self.selection: Selection | None = None
-        """The part of the sources' state to fetch, or None to fetch the whole state."""
+        """The tensor slices to download, when this rank needs only part of the state.
+
+        This is used for resharding. None means that the whole state is downloaded.
+        """
         self.ledger: Ledger | None = None
         self.hurry = False
         """True once any source has had a problem.
@@ -143,7 +166,10 @@ class FetchContext:
         remaining sources are contacted immediately.
         """
         self.begun = False
-        """True once the workers may request data."""
+        """Whether the download threads may start to request data.
+
+        They wait until the destination tensors are prepared.
+        """
         self.num_workers = 0
         self.num_idle = 0
         """The number of workers that have nothing left to fetch."""
@@ -158,9 +184,10 @@ class FetchContext:
 
     @property
     def work(self) -> tuple[Manifest, Ledger, Destination]:
-        """Return the manifest, the record of chunk progress (`Ledger`) and the destination.
+        """Return the three objects that a download thread needs.
 
-        All three must already exist.
+        The manifest describes the state. The ledger records which chunks are still missing. The destination
+        is the memory to write to. All three must already exist.
         """
         assert self.manifest is not None
         assert self.ledger is not None
@@ -168,9 +195,9 @@ class FetchContext:
         return self.manifest, self.ledger, self.destination
 
     def adopt(self, version: str) -> bool:
-        """Use `version` for this fetch, unless a version has already been chosen.
+        """Choose the version to download, if the caller of the fetch did not name one.
 
-        Return True if this call chose the version.
+        The first version that a source reports is used. Return True if this call made the choice.
         """
         with self.changed:
             open_to_all = not self.version
@@ -178,9 +205,10 @@ class FetchContext:
         return open_to_all and bool(version)
 
     def allowed(self, source: Source, now: float) -> Mask | None:
-        """Return a mask of the chunks that may be requested from `source`, or None if all chunks may be.
+        """Return which chunks this process may request from `source`, as one boolean per chunk.
 
-        The caller must hold the lock `changed`.
+        Processes that download the same state divide the chunks among themselves. The result is None if there
+        is no such division, and then any chunk may be requested. The caller must hold the lock `changed`.
         """
         if self.swarm is None:
             return None
@@ -253,7 +281,10 @@ class FetchContext:
             each.cut()
 
     def hold(self, each: Cuttable) -> None:
-        """Register a connection or other blocking object to be interrupted when the fetch ends."""
+        """Register an object on which a thread may block, such as a connection.
+
+        When the fetch ends, it calls the object's `cut` method to wake that thread.
+        """
         with self.changed:
             self.check()
             self._held.add(each)
@@ -275,7 +306,11 @@ class FetchContext:
         link.close()
 
     def note(self, source: Source, what: str, pause_s: float = 0.0) -> None:
-        """Record a source's last activity, and send it no requests for `pause_s` seconds."""
+        """Record a problem with a source, such as "has published nothing yet".
+
+        The text appears in the error message if the fetch fails. The source gets no requests for `pause_s`
+        seconds.
+        """
         with self.changed:
             if source.dead is None:
                 source.last = what
@@ -298,7 +333,11 @@ class FetchContext:
             self.changed.notify_all()
 
     def check_chunk(self, chunk: int, source: Source) -> None:
-        """Hash a received chunk, and accept or reject it if its expected checksum is already known."""
+        """Compute the checksum of a chunk that has just arrived, and compare it with the expected one.
+
+        The expected checksums are downloaded separately and may arrive later. In that case, the comparison
+        happens when they arrive.
+        """
         _, ledger, destination = self.work
         digest = checksum(destination.views(*ledger.bounds(chunk)))
         with self.changed:
@@ -308,14 +347,21 @@ class FetchContext:
             self.settle(chunk, right)
 
     def _accept(self, chunk: int) -> None:
-        """Store a verified chunk in the destination, and serve it to the other joiners."""
+        """Store a verified chunk in the destination tensors.
+
+        If other processes are downloading the same state, offer the chunk to them too.
+        """
         _, ledger, destination = self.work
         destination.accept(*ledger.bounds(chunk))
         if self.share is not None:
             self.share.add(chunk)
 
     def settle(self, chunk: int, right: bool) -> None:
-        """Store a chunk if its checksum matched (`right` is true); otherwise schedule it to be refetched."""
+        """Act on the result of a chunk's checksum comparison.
+
+        If `right` is true, the chunk is stored. Otherwise the chunk will be downloaded again. A source that
+        keeps sending wrong chunks is dropped.
+        """
         _, ledger, _ = self.work
         start, end = ledger.bounds(chunk)
         if right:

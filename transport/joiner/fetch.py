@@ -49,9 +49,10 @@ logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 0.1
 MIN_SHARE: Final = 2
-"""The minimum number of chunks per process at which fetching processes exchange chunks with each other.
+"""The number of chunks per process that a state must have for downloading processes to cooperate.
 
-For a smaller state the exchange is not worth its overhead, so every process fetches from the sources only.
+Processes that download the same state can pass chunks to each other. For a small state, that is not worth the
+overhead. Each process then downloads everything from the sources.
 """
 
 
@@ -97,7 +98,10 @@ class Fetch:
         return destination.result()
 
     def open(self) -> Manifest:
-        """Find a source that has the version, and return its manifest."""
+        """Contact the sources, and wait until one of them has the requested version.
+
+        Return that source's manifest, which describes the tensors of the state.
+        """
         context = self._context
         for source in context.sources:
             context.start_thread(Worker(context, source, first=True).run)
@@ -137,9 +141,10 @@ class Fetch:
         self._report(whole=True)
 
     def _receive_whole(self) -> bool:
-        """Try to receive the whole state in one transfer from the source that sent the manifest.
+        """Try to receive the whole state at once, for example over a process group.
 
-        Return True if the whole state arrived, and False if such a transfer is impossible or was incomplete.
+        The sender is the source that sent the manifest. Return True if everything arrived. After False, the
+        caller downloads the missing data over HTTP.
         """
         context, stream = self._context, self._context.settings.stream
         manifest, _, destination = context.work
@@ -177,7 +182,11 @@ class Fetch:
             self._context.destination.close()
 
     def _meet_joiners(self, manifest: Manifest, destination: Destination) -> None:
-        """Set up the exchange of verified chunks with other processes that fetch the same version."""
+        """Prepare to cooperate with other processes that are downloading the same state.
+
+        Each process gets a share of the chunks from the sources, and the rest from the other processes.
+        Nothing is set up if the state is small or is received into device memory.
+        """
         context, serve = self._context, self._serve
         swarm, turn = neighbours(self._joiners, self._own)
         if serve is None or manifest.num_chunks < MIN_SHARE * len(swarm) or len(swarm) == 1:
@@ -262,9 +271,10 @@ class Fetch:
             raise _no_source_left(self.version, context.sources, context.peers)
 
     def _peers_suffice(self) -> bool:
-        """Return True if other fetching processes can supply the remaining chunks.
+        """Return whether the download can go on although all original sources have failed.
 
-        This matters when all of the original sources have failed.
+        Other processes that download the same state may have the missing chunks, or may still receive them.
+        All checksums must be known already, because only an original source can send them.
         """
         context = self._context
         if context.ledger is None or context.ledger.next_unknown(1) is not None:
@@ -309,9 +319,10 @@ def _describe(sources: Sequence[Source]) -> str:
 
 
 def _no_source_left(version: str, sources: Sequence[Source], peers: Sequence[Source]) -> TransportError:
-    """Build the error to raise when all sources have failed, with each source's failure in its message.
+    """Build the error that reports that every source has failed.
 
-    If all sources failed with the same subclass of `SourceError`, the returned error has that class.
+    The message lists what went wrong with each source. If all failed in the same way, the error has the
+    matching class, such as `TokenRefused`.
     """
     kind: type[SourceError] = SourceError
     for special in (VersionMismatch, TokenRefused, ChecksumError, ProtocolError):

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 MAX_RUN: Final = 8
-"""The maximum number of chunks in one extent."""
+"""The maximum number of consecutive chunks that one HTTP request asks for."""
 NOBODY: Final[frozenset[str]] = frozenset()
 
 Mask = npt.NDArray[np.bool_]
@@ -36,9 +36,10 @@ class Extent:
 
 
 class Ledger:
-    """The record of which chunks are still to be fetched, which have arrived and which are verified.
+    """The checklist of a download, with one entry per fixed-size chunk of the state.
 
-    Chunks are assigned in order, starting at chunk `first`. The chunks before `first` are assigned last.
+    It records whether each chunk is missing, has arrived, or is verified. Download threads take their next
+    work from this list. Chunks are handed out in order from chunk `first`, wrapping around at the end.
     """
 
     def __init__(self, size: int, chunk: int, *, first: int = 0) -> None:
@@ -46,7 +47,10 @@ class Ledger:
         self.num_chunks = -(-size // chunk)
         self.max_run = MAX_RUN
         self.open: Mask = np.ones(self.num_chunks, np.bool_)
-        """The chunks that have not arrived and that no worker is fetching."""
+        """The chunks that a download thread can take next, as one boolean per chunk.
+
+        These chunks have not arrived, and no thread is downloading them.
+        """
         self.verified: Mask = np.zeros(self.num_chunks, np.bool_)
         self.avoided: Mask = np.zeros(self.num_chunks, np.bool_)
         """A mask of the chunks that a source has failed to deliver.
@@ -96,10 +100,10 @@ class Ledger:
             yield from map(int, part)
 
     def give_back(self, start: int, end: int, avoid: Iterable[str] = ()) -> None:
-        """Make the chunks in bytes `start` to `end` available for fetching again.
+        """Put the unfinished part of a request back on the list of chunks to download.
 
-        The range is the part of a request that has not arrived. `avoid` lists the sources that should not be
-        asked for these chunks.
+        That part is the bytes from `start` to `end`. `avoid` lists the sources that should not be asked for
+        these chunks again.
         """
         # The range is empty if all chunks have arrived.
         for number in range(-(-start // self.chunk), -(-end // self.chunk)):
@@ -110,9 +114,10 @@ class Ledger:
         self.open[number] = True
 
     def hashed(self, number: int, source: str, digest: bytes) -> bool | None:
-        """Record the checksum of a received chunk, and return whether it equals the expected checksum.
+        """Record the checksum that was computed from a received chunk.
 
-        Return None if the expected checksum is not known yet.
+        Return whether the chunk is correct. The expected checksum is downloaded separately, so it may still
+        be unknown. The result is None in that case.
         """
         self._suppliers[number], self._digests[number] = source, digest
         return self._compare(number)
@@ -122,9 +127,10 @@ class Ledger:
         return self._expected[number]
 
     def expect(self, number: int, digest: bytes) -> bool | None:
-        """Record the expected checksum of a chunk, and return whether the received chunk matches it.
+        """Record the checksum that a chunk should have, according to a source.
 
-        Return None if the chunk has not arrived yet or is already verified.
+        Return whether the received data has this checksum. The result is None if the chunk has not arrived
+        yet or is already verified.
         """
         self._expected[number] = digest
         return self._compare(number)
@@ -147,7 +153,10 @@ class Ledger:
         return self._suppliers[number]
 
     def next_unknown(self, limit: int) -> tuple[int, int] | None:
-        """Return a range of at most `limit` chunks whose expected digests are not known yet."""
+        """Return the next chunks whose expected checksums still have to be downloaded.
+
+        The result is a range of at most `limit` chunk indices. It is None if all checksums are known.
+        """
         first = self._known
         while first < self.num_chunks and self._expected[first] is not None:
             first += 1

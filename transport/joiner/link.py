@@ -20,7 +20,10 @@ from transport import net, wire
 from transport.source.visits import FETCH
 
 SLICE_S: Final = 0.2
-"""The maximum number of seconds to block in the kernel before checking the clock and calling `check`."""
+"""The longest time in seconds that one socket read may block.
+
+Between two reads, the thread checks whether it has timed out or should stop.
+"""
 
 
 class Lost(Exception):
@@ -45,7 +48,11 @@ class Reply:
 
 
 class Link:
-    """An HTTP connection to a source, opened on first use. Other threads may call only `cut`."""
+    """One HTTP connection to a process that serves a state.
+
+    The connection is opened by the first request. It belongs to one thread. Other threads may call only
+    `cut`, which interrupts that thread.
+    """
 
     def __init__(
         self,
@@ -177,10 +184,11 @@ class Link:
         return bytes(body)
 
     def read_into(self, views: Sequence[memoryview]) -> int:
-        """Receive data into the views in order, and return the number of bytes received (at least one).
+        """Read part of a response body into the buffers `views`, filling them in order.
 
-        After `SLICE_S` seconds, return early with the data that has arrived. Raise `wire.Stalled` or `Lost`
-        on failure.
+        Return the number of bytes read, which is at least one. After `SLICE_S` seconds, the call may return
+        with the buffers only partly filled. Raise `wire.Stalled` if the source stays silent, and `Lost` if
+        the connection breaks.
         """
         if self._ahead:
             taken = 0

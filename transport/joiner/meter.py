@@ -15,7 +15,10 @@ WINDOW_S: Final = 1.0
 
 
 class Meter:
-    """The transfer rates of one fetch."""
+    """Measures how fast each source sends during one download.
+
+    The rates are used for progress reports and for warnings about slow sources.
+    """
 
     def __init__(self, context: FetchContext) -> None:
         self._context = context
@@ -33,9 +36,9 @@ class Meter:
     def look(self, now: float, floor: float) -> list[tuple[str, float]]:
         """Update the transfer rates if an update is due, and return the sources that are too slow.
 
-        The result lists the address and rate of each source that sent less than `floor` bytes per second. A
-        source is reported at most once per fetch, and only if it was sending at both the start and the end of
-        the measurement interval.
+        A source is too slow if it sent less than `floor` bytes per second. It must have been sending at both
+        the start and the end of the measurement. The result lists `(address, rate)` pairs. Each source is
+        reported at most once per fetch.
         """
         if now < self.next_look:
             return []
@@ -53,7 +56,11 @@ class Meter:
         return result
 
     def report(self, now: float, *, whole: bool = False) -> Progress:
-        """Return the fetch's progress with recent rates, or with overall rates if `whole` is true."""
+        """Return a progress report for the download.
+
+        By default, it shows recent transfer rates. With `whole=True`, it shows averages over the whole
+        download.
+        """
         context = self._context
         assert context.manifest is not None
         span = max(1e-9, now - context.found)

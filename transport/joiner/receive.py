@@ -19,9 +19,10 @@ from transport.joiner.link import Garbled, Link, Reply
 from transport.source import visits
 
 SLOWER: Final = 4
-"""How many times longer than expected a range of chunks may take before it is reassigned.
+"""The factor by which a request may exceed its expected duration.
 
-The expected time is computed from the median transfer rate of the sources.
+After that, another source may be asked for the rest of the data. The expected duration is based on the median
+transfer rate of the sources.
 """
 CONTENT_RANGE: Final = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18})")
 
@@ -56,9 +57,10 @@ class Receiver:
             )
 
     def _overdue(self, extent: Extent) -> bool:
-        """Return True if a range of chunks is taking too long, given the known rates of the sources.
+        """Return whether the current request is taking too long.
 
-        The time limit is shorter near the end of a fetch, when other workers are idle.
+        The expected duration is based on the median transfer rate of the sources. A grace period is added.
+        That period is shorter when other download threads are idle, as they are near the end of a fetch.
         """
         settings = self.context.settings
         grace_s = settings.slow_s if self.context.num_idle else settings.stall_s
@@ -69,9 +71,10 @@ class Receiver:
         return bool(rates) and late > SLOWER * (extent.end - extent.start) / statistics.median(rates)
 
     def extent(self, link: Link, extent: Extent) -> None:
-        """Receive a range of chunks into the destination.
+        """Request a range of consecutive chunks, and write the data to the destination tensors.
 
-        Chunks that do not arrive, for whatever reason, are marked in the ledger as still to be fetched.
+        The request may end early, for example if the connection breaks. The missing chunks then go back on
+        the list of chunks to download.
         """
         context, source = self.context, self.source
         _, ledger, destination = context.work

@@ -37,7 +37,11 @@ slices.
 
 @dataclass(slots=True)
 class Selection:
-    """The tensor slices that are needed from one shard, treated as one contiguous byte sequence."""
+    """The parts of one source shard that this rank needs when it reshards a state.
+
+    Each part is a slice of a tensor. The slices are treated as one byte sequence, so they can be downloaded
+    like a whole state.
+    """
 
     manifest: Manifest
     into: list[torch.Tensor]
@@ -59,7 +63,10 @@ class Selection:
 
 @dataclass(slots=True)
 class _Draft:
-    """A selection that is still being built."""
+    """A list that collects the tensor slices to download from one shard.
+
+    `finish` turns the list into a `Selection`.
+    """
 
     parts: list[tuple[Rows, TensorEntry, torch.Tensor]] = field(default_factory=list)
 
@@ -88,7 +95,11 @@ class _Draft:
 
 
 def _chunk(blocks: Sequence[Block], size: int) -> int:
-    """Return a chunk size small enough that the tensor slices of any chunk can be listed in one request."""
+    """Choose the chunk size for downloading a list of tensor slices.
+
+    One request fetches one chunk, and must name every slice in that chunk. A request can name only
+    `rows.MAX_ITEMS` slices. The chunk size is halved until that limit is met or the size reaches `MIN_CHUNK`.
+    """
     starts = [block.offset for block in blocks]
     chunk = DEFAULT_CHUNK
     while chunk > MIN_CHUNK:
@@ -103,7 +114,11 @@ def _chunk(blocks: Sequence[Block], size: int) -> int:
 
 
 class Resharding:
-    """A plan of which tensor slices to fetch from each shard, and the state that is assembled from them."""
+    """A plan for loading a state that the sources have sharded differently than this rank.
+
+    The plan lists which tensor slices to download from each source shard. After the download, `result`
+    returns the assembled state.
+    """
 
     @torch.no_grad()
     def __init__(self, manifests: Sequence[Manifest], into: object, *, prefer: int) -> None:

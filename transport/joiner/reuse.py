@@ -22,11 +22,18 @@ from transport.state.manifest import checksum
 logger = logging.getLogger(__name__)
 
 SAMPLE: Final = 16
-"""The number of chunks that are sampled to decide whether comparing all chunks is worthwhile."""
+"""The number of chunks in the spot check for data that this process already has.
+
+If none of these chunks matches the source's checksum, the other chunks are not compared.
+"""
 
 
 class Reuse:
-    """The search for reusable chunks, which runs in the calling thread before any data is requested."""
+    """A search for parts of the state that the local tensors already hold.
+
+    A chunk whose local checksum equals the source's checksum need not be downloaded. The search runs in the
+    calling thread, before any data is requested.
+    """
 
     def __init__(self, context: FetchContext, check: Callable[[], None]) -> None:
         """Prepare the search for reusable chunks.
@@ -60,7 +67,11 @@ class Reuse:
         )
 
     def finds_any(self) -> bool:
-        """Return True if any sampled chunk matches, or if the sample could not be checked."""
+        """Spot-check a few chunks, and return whether a comparison of all chunks is worthwhile.
+
+        The result is True if the local data of any checked chunk is already correct. It is also True if the
+        source did not send the checksums.
+        """
         try:
             return self._sample()
         except Over:

@@ -23,14 +23,16 @@ MAX_SWARM: Final = 16
 If there are more processes, they are split into several independent sets.
 """
 PATIENCE_S: Final = 1.0
-"""The minimum number of seconds without progress before another joiner counts as stalled.
+"""How many seconds to wait for another downloading process that makes no progress.
 
-If transferring four chunks takes longer than this value, that transfer time is used instead.
+After that time, the remaining processes take over its share of the download. On a slow network the wait is
+longer: it is at least the time to transfer four chunks.
 """
 SLOWER: Final = 4
-"""How many times slower than the sources another fetching process may send its chunks.
+"""The slowdown factor at which this process stops downloading from another downloading process.
 
-If that process is even slower, the chunks are requested from the sources instead.
+Such processes pass chunks to each other to relieve the sources. If one is more than this many times slower
+than the sources, the sources are asked instead.
 """
 
 
@@ -41,24 +43,28 @@ class Peer:
     turn: int
     have: Mask
     news_at: float
-    """The time at which the joiner was last seen to have received a new chunk."""
+    """The time at which the other process was last seen to make progress in its download."""
     good: bool = False
-    """True if the joiner is reachable and responds."""
+    """Whether the other process is reachable and answers requests."""
     chunk_s: float = 0.0
-    """The seconds that the joiner needs to send a chunk on one connection, or 0 if unknown."""
+    """The seconds that the other process needs to send one chunk on one connection.
+
+    The value is 0 until the time has been measured.
+    """
 
     def update(self, have: Mask, now: float) -> None:
-        """Record which chunks the joiner has."""
+        """Record which chunks the other process has downloaded so far."""
         if have.sum() > self.have.sum():
             self.news_at = now
         self.have = have
 
 
 def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
-    """Return the addresses of the fetching processes that exchange chunks with the process at `own`.
+    """Return the processes with which this process shares the work of a download.
 
-    The result is a pair: a list of addresses that includes `own`, and the index of `own` in that list. If
-    `own` is not in `joiners`, the list contains only `own`.
+    `joiners` lists the addresses of all downloading processes, and `own` is this process's address. The list
+    is split into sets of at most `MAX_SWARM`. The result is the set that contains `own`, and the index of
+    `own` in that set. If `own` is not listed, it forms a set of its own.
     """
     everyone = list(dict.fromkeys(joiners))
     if own not in everyone:
@@ -69,9 +75,10 @@ def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
 
 
 class Swarm:
-    """The division of the chunks among the processes that fetch the same version (the joiners).
+    """The division of work among processes that download the same state at the same time.
 
-    Each joiner has its own instance, which reflects what that joiner knows.
+    With four processes, each gets a quarter of the chunks from the sources and the rest from the other three.
+    Every process computes the division for itself, from what it knows about the others.
     """
 
     def __init__(self, num_chunks: int, num_joiners: int, turn: int, started: float) -> None:
@@ -80,15 +87,17 @@ class Swarm:
 
     @property
     def first(self) -> int:
-        """Return the index of the chunk that this joiner fetches first."""
+        """Return the index of the first chunk in this process's share of the download."""
         return self.turn * self.num_chunks // self.num_joiners
 
     def wanted(self, peers: Sequence[Peer], open_chunks: Mask, now: float, chunk_s: float) -> Mask:
-        """Return a mask of the chunks to request from the sources instead of from other joiners.
+        """Return the chunks that this process should download from the original sources.
 
-        Only the chunks in `open_chunks`, which no worker is fetching yet, are considered. `chunk_s` is the
-        number of seconds that a source needs to send one chunk on one connection, or 0 if that time is
-        unknown.
+        These are the chunks of its own share that it cannot get from another downloading process. The result
+        has one boolean per chunk.
+
+        `open_chunks` marks the missing chunks that no thread is downloading yet. Only those are considered.
+        `chunk_s` is the seconds that a source needs for one chunk on one connection, or 0 if unknown.
         """
         here = np.zeros(self.num_chunks, np.bool_)
         hopeful = {self.turn}
@@ -103,17 +112,19 @@ class Swarm:
 
     @staticmethod
     def _slow(peer: Peer, open_chunks: Mask, chunk_s: float) -> bool:
-        """Return True if the sources would send the chunks much faster than `peer` would.
+        """Return whether `peer`, another downloading process, is too slow to download from.
 
-        Only chunks that `peer` has and that are in `open_chunks` are considered.
+        The test uses the chunks in `open_chunks` that `peer` has. `peer` is too slow if the original sources
+        would send those chunks much faster.
         """
         count = int((peer.have & open_chunks).sum())
         return bool(chunk_s) and count * peer.chunk_s > SLOWER * count * chunk_s + PATIENCE_S
 
     def _hopeful(self, peer: Peer, now: float, chunk_s: float) -> bool:
-        """Return True if waiting for `peer` is worthwhile.
+        """Return whether `peer`, another downloading process, is likely to finish its share soon.
 
-        That is the case if `peer` is expected to receive its assigned chunks soon.
+        If so, this process waits and gets those chunks from `peer`. Otherwise the remaining processes take
+        over that share.
         """
         patience_s = max(PATIENCE_S, 4 * chunk_s)
         got = int(peer.have.sum())
@@ -129,7 +140,11 @@ class Swarm:
         return not chunk_s or theirs_s <= 2 * missing * chunk_s + patience_s
 
     def _share_out(self, turns: tuple[int, ...]) -> list[Mask]:
-        """Divide all chunks among the joiners whose indices are in `turns`; return one mask per joiner."""
+        """Divide the chunks among the processes that still take part in the download.
+
+        `turns` lists the indices of those processes. Each keeps its own share and gets an equal part of every
+        absent process's share. Return one boolean mask per process.
+        """
         shares = self._shares.get(turns)
         if shares is None:
             shares = [np.zeros(self.num_chunks, np.bool_) for _ in turns]

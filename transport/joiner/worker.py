@@ -24,7 +24,10 @@ from transport.joiner.swarm import Peer
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
 
 POLL_S: Final = 2.0
-"""The number of seconds for which a source may hold a request open while it has nothing to send yet."""
+"""How many seconds a source may wait before it answers that it has nothing to send.
+
+This is long polling: the source can answer as soon as it has something.
+"""
 PAUSE_S: Final = 0.05
 MAX_PAUSE_S: Final = 1.0
 HEDGE_S: Final = 0.1
@@ -35,15 +38,16 @@ MAX_LOST: Final = 3
 The count is reset whenever the source delivers a complete chunk.
 """
 WATCH_S: Final = 0.01
-"""The base interval in seconds for asking another fetching process which chunks it has.
+"""The pause in seconds between two questions about another process's download progress.
 
-The pause between two requests is this value times the number of other fetching processes. The polled process
-delays its response until it has new chunks.
+Processes that download the same state ask each other which chunks they have. The pause is multiplied by the
+number of other processes. The process that is asked delays its answer until it has new chunks.
 """
 VERSION_GRACE_S: Final = 0.5
-"""The grace period in seconds, from the start of a fetch, for a source that has the wrong version.
+"""How many seconds a source may offer the wrong version before it is dropped.
 
-During this period the source is retried, because it may be about to publish the requested version.
+The time counts from the start of the fetch. Such a source is retried at first, because it may be about to
+publish the right version.
 """
 
 
@@ -136,9 +140,10 @@ class Worker:
         link.close()
 
     def _is_news(self) -> bool:
-        """Return True if a failure should be counted against the source.
+        """Return whether a connection failure counts as a new failure of the source.
 
-        A failure is not counted while the source is still paused after a failure on another connection.
+        One outage can break several connections at once, and should count only once. The first failure pauses
+        the source. Further failures during that pause are not counted.
         """
         return time.monotonic() >= self.source.resume_at
 
@@ -153,9 +158,10 @@ class Worker:
         self.context.check()
 
     def _wait_turn(self) -> None:
-        """Wait briefly before contacting this source, so that sources listed earlier can respond first.
+        """Wait briefly before the first request to this source.
 
-        If the state is small enough, the earlier sources send all of it and this source is never contacted.
+        Sources are contacted in list order, so the earlier ones get a head start. They may deliver all of a
+        small state. This source is then never contacted.
         """
         until = self.context.started + HEDGE_S * self.source.turn
         with self.context.changed:
@@ -169,7 +175,10 @@ class Worker:
     # Handshake
 
     def _introduce(self, link: Link) -> None:
-        """Check that the source has the version, and download the manifest if no worker has it yet."""
+        """Make the first request to a source, to check that it has the requested version.
+
+        The request also downloads the manifest, which describes the state, if no other thread has it yet.
+        """
         context, source = self.context, self.source
         # Stay within the deadline, because a response is more informative than a timeout.
         wait_s = max(0.0, min(POLL_S, (self.context.deadline - time.monotonic()) / 2))
@@ -219,7 +228,10 @@ class Worker:
             self.context.start_thread(Worker(self.context, self.source, first=False).run)
 
     def _watch(self, link: Link, peer: Peer) -> None:
-        """Poll which chunks another fetching process has. A second worker downloads those chunks."""
+        """Ask another process that is downloading the same state which chunks it has so far.
+
+        This thread only keeps that information current. It starts a second thread to download the chunks.
+        """
         context, source = self.context, self.source
         manifest, _, _ = context.work
         known = int(peer.have.sum()) if source.ready else -1

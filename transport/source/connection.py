@@ -29,9 +29,10 @@ logger = logging.getLogger(__name__)
 
 PIECE: Final = 8 << 20
 LIVE_S: Final = 0.004
-"""The timeout in seconds of one socket send from the published tensors.
+"""How many seconds one socket send may block while it reads from the published tensors.
 
-The timeout limits how long `withdraw` waits for a slow client: usually this long, and at most twice as long.
+`withdraw` must wait for that send before the tensors may change. A slow client therefore usually delays
+`withdraw` by this time, and at most by twice this time.
 """
 _NOTHING: Final = Request("", "", {}, {})
 
@@ -203,9 +204,10 @@ class Connection:
                 self.span = (0, 0)
 
     def _send_converted(self, response: Response, content: Publication, start: int, end: int) -> None:
-        """Send a byte range of the state in file layout, when that differs from the layout in memory.
+        """Send part of the state as it would appear in a safetensors file.
 
-        The memory is copied and converted in small pieces.
+        This method is needed when the file's bytes differ from the bytes in memory, as with tied or
+        transposed tensors. The data is copied and converted in small pieces.
         """
 
         def read(low: int, high: int) -> Iterator[memoryview]:

@@ -20,7 +20,10 @@ logger = logging.getLogger(__name__)
 CUT_WAIT_S: Final = 10.0
 
 Views = Callable[[int, int], Iterator[memoryview]]
-"""A function that yields the memory of a byte range, in order."""
+"""A function that gives access to a state's bytes from a start offset to an end offset.
+
+The range can span several tensors, so the function yields a sequence of memoryviews.
+"""
 
 
 class Withdrawn(Exception):
@@ -38,9 +41,12 @@ class Memory:
         self.on_cpu = on_cpu
         """True if the memory is host memory, which a socket can send directly."""
         self.copy = copy
-        """The buffer that holds the bytes if they were copied, or None if the original tensors are served."""
+        """The buffer from which clients read, if they are served a copy of the state.
+
+        It is None if clients read the original tensors.
+        """
         self.leaving = False
-        """True from the moment that `close` is called."""
+        """Whether `close` has been called. New responses are then refused, but running ones may finish."""
         self._changed = threading.Condition()
         self._cuts: list[Callable[[], None]] = []
         self._answers = 0
@@ -110,9 +116,10 @@ class Memory:
 def copy_of(
     size: int, pieces: Iterable[tuple[int, Iterator[memoryview]]], copy: torch.Tensor | None = None
 ) -> Memory:
-    """Copy `(offset, views)` pieces into a buffer of `size` bytes, and return the buffer as a `Memory`.
+    """Copy parts of a state into a separate buffer, from which clients can then read.
 
-    The existing buffer `copy` is reused if it has the right size.
+    Each of `pieces` is a pair: an offset in the buffer, and the memoryviews to copy there. The buffer has
+    `size` bytes. An earlier buffer can be passed as `copy`, and is reused if it has that size.
     """
     if copy is None or copy.numel() != size:
         private = mmap.mmap(-1, max(1, size), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)

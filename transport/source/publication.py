@@ -32,9 +32,13 @@ INLINE_HASHES: Final = 16 << 20
 Computing the checksums of a state of this size takes about 1 ms.
 """
 RETURN_S: Final = 1.0
-"""The number of seconds to wait for a disconnected client before freeing the chunks kept for it."""
+"""How many seconds a disconnected client has to reconnect and continue its download.
+
+After a state is withdrawn, a copy is kept for unfinished downloads. The copy is freed when no client has been
+connected for this long.
+"""
 MARGIN: Final = 1 << 30
-"""The number of bytes of memory that must remain free after a copy is made."""
+"""The number of bytes of host memory to leave free when copying a state for unfinished downloads."""
 Sender = Callable[["Publication", str, int, int], int | None]
 """A function that starts sending a published state over a process group.
 
@@ -44,7 +48,11 @@ function returns this process's rank in the group, or None if the state cannot b
 
 
 class Publication:
-    """One version of a state that clients can fetch, either completely or only the chunks added so far."""
+    """One version of a state that this process offers for download.
+
+    Usually the whole state is available. A process that is still downloading the state itself can also offer
+    it. Clients then get only the chunks that were passed to `add`.
+    """
 
     def __init__(
         self, manifest: Manifest, memory: Memory, *, whole: bool = True, sender: Sender | None = None
@@ -79,9 +87,10 @@ class Publication:
         return bool(self._have[start // self.manifest.chunk : -(-end // self.manifest.chunk)].all())
 
     def have(self, known: int, wait_s: float) -> bytes:
-        """Wait until more than `known` chunks are available, and return a bitmap of the available chunks.
+        """Tell a client which chunks this process can serve, as a bitmap.
 
-        The wait ends after `wait_s` seconds. The first chunk is the highest bit of the first byte.
+        The client already knows of `known` chunks. This method first waits up to `wait_s` seconds until there
+        are more. The first chunk is the highest bit of the first byte.
         """
         with self._changed:
             self._changed.wait_for(lambda: self.retired or self._have.sum() > known, wait_s)
@@ -113,9 +122,10 @@ class Publication:
         return kept
 
     def _keep(self, owed: Mask) -> bool:
-        """Copy the chunks that unfinished fetches still need (`owed`), and serve them from the copy.
+        """Copy the data that unfinished downloads still need, and serve them from the copy.
 
-        Return False if there is not enough memory for the copy.
+        The original tensors can then be modified again. `owed` marks the chunks to copy. Return False if
+        there is not enough memory.
         """
         free, need = available_memory() - MARGIN, int(owed.sum()) * self.manifest.chunk
         if need > free:
@@ -187,9 +197,10 @@ class Board:
     def wait(
         self, version: str, timeout_s: float = 0.0, *, fetch: str = "", partial: bool = False
     ) -> Publication | None:
-        """Return the publication of `version`, or the current publication if that version is missing.
+        """Find the published state with which to answer a request for `version`.
 
-        If neither exists, wait up to `timeout_s` seconds for one, and return None if none appears.
+        If that version is missing, return the state that is currently published. If there is none, wait up to
+        `timeout_s` seconds. Return None if nothing is published by then.
         """
 
         def find() -> Publication | None:
@@ -202,10 +213,10 @@ class Board:
             return find()
 
     def retire(self, *, whole: bool) -> list[Publication]:
-        """Refuse new fetches of the served states, and return the affected `Publication` objects.
+        """Stop accepting new downloads, and return the `Publication` objects that this affects.
 
-        States that this process has only partly fetched and is sharing with its peers are always affected.
-        Complete states are affected only if `whole` is true.
+        This process may be sharing chunks of a state that it fetches itself. Such states are always affected.
+        States that it has published in full are affected only if `whole` is true.
         """
         with self._changed:
             retired = [p for p in self._here if not p.retired and (whole or not p.whole)]
@@ -221,9 +232,10 @@ class Board:
         publication.visits.cut()
 
     def linger(self, publication: Publication, linger_s: float) -> None:
-        """Start a thread that stops serving `publication` when no client is fetching it any more.
+        """Keep serving a withdrawn state for a while, so that running downloads can finish.
 
-        The thread waits for at most `linger_s` seconds.
+        A background thread removes `publication` once its clients have left. It does so after `linger_s`
+        seconds at the latest.
         """
 
         def remove_when_idle() -> None:

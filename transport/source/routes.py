@@ -37,9 +37,9 @@ from transport.wire import BadHead, parse_head
 MAX_WAIT_S: Final = 30.0
 MAX_HASHES: Final = 4096
 CHECKSUM: Final = "x-checksum-xxh3-128"
-"""The name of the response header that holds a checksum of the response body.
+"""The HTTP header that carries a checksum of the response body.
 
-It is used for bodies that are not verified by chunk checksums, such as the manifest.
+Tensor data has its own checksums, one per chunk. This header protects other responses, such as the manifest.
 """
 
 REASONS: Final = {
@@ -79,11 +79,15 @@ class Response:
     end: int = 0
     close: bool = False
     asked: Publication | None = None
-    """The publication that the request referred to."""
-    converted: tuple[int, int] | None = None
-    """The byte range to send in file layout, if `content` must be converted to that layout first.
+    """The published state that the client asked about.
 
-    If this is None, `content` is sent as it is laid out in memory.
+    The server uses it to track which clients are downloading that state.
+    """
+    converted: tuple[int, int] | None = None
+    """The byte range of the tensor data to send, when the client downloads a safetensors file.
+
+    It is set only if the file's bytes differ from the bytes in memory, as with tied weights. With None,
+    `content` is sent without conversion.
     """
 
     @property
@@ -192,9 +196,10 @@ def _data(request: Request, publication: Publication) -> Response:
 
 
 def _sent(request: Request, publication: Publication) -> Response:
-    """Start sending the state over a process group.
+    """Handle a client's request to get the state over a process group instead of HTTP.
 
-    The response body is this process's rank in the group, or is empty if the state cannot be sent that way.
+    This starts the transfer. The response body is this process's rank in the group. The body is empty if the
+    state cannot be sent that way.
     """
     manifest, query = publication.manifest, request.query
     if not _lists(request.headers.get("if-match", "*"), manifest.etag):

@@ -26,11 +26,14 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """The location of a tensor slice in memory, as contiguous byte runs at regular strides.
+    """A description of which bytes in memory belong to a slice of a tensor.
 
-    Each run is `run` bytes long, and the first run starts at byte `offset`. `dims` has one pair of a count
-    and a stride in bytes per dimension, outermost dimension first. Of the concatenated runs, the first `skip`
-    bytes are skipped and the next `length` bytes are selected.
+    A slice is usually not contiguous. For example, `matrix[:, :4]` has one short run of bytes in each row.
+    Each run is `run` bytes long, and the first starts at byte `offset`. `dims` has a count and a stride in
+    bytes for each dimension, outermost first.
+
+    `skip` and `length` select a part of the slice. With the runs joined together, that part starts at byte
+    `skip` and is `length` bytes long.
     """
 
     offset: int
@@ -117,7 +120,10 @@ def _gather(rows: Rows, span: Bytes) -> bytes:
 
 
 def _span(rows: Rows, views: Views) -> Bytes:
-    """Return the memory from the first to the last byte of the rows, as a copy if it is fragmented."""
+    """Return all bytes from the start of a tensor slice to its end, including the gaps in between.
+
+    The bytes are copied only if they lie in several separate buffers.
+    """
     pieces = views(rows.offset, rows.end)
     first = next(pieces)
     if len(first) == rows.end - rows.offset:

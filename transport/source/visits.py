@@ -17,13 +17,19 @@ import numpy as np
 import numpy.typing as npt
 
 FETCH: Final = "x-fetch"
-"""The request header that holds the ID of the fetch."""
-HAVE: Final = "x-have"
-"""The request header that holds a base64 bitmap of the chunks that the fetch already has."""
-MAX_LISTED: Final = 1 << 16
-"""The maximum number of chunks for which a client sends the bitmap of the chunks that it has.
+"""The HTTP header in which a client identifies its download.
 
-For a state with more chunks, the bitmap would make the request header too long.
+One download uses several connections, and all of them send the same ID.
+"""
+HAVE: Final = "x-have"
+"""The HTTP header in which a client reports which chunks it already has.
+
+The value is a bitmap in base64. The server uses it to work out which data the client still needs.
+"""
+MAX_LISTED: Final = 1 << 16
+"""The largest number of chunks for which a client reports its download progress.
+
+The report is a request header with one bit per chunk. With more chunks, the header would be too long.
 """
 MAX_FETCHES: Final = 1024
 """The maximum number of fetches that are remembered, including those whose connections have closed."""
@@ -47,7 +53,11 @@ class Visitor(Protocol):
 
 
 class Visits:
-    """The connections to one published state. Any thread may call its methods."""
+    """The record of who is downloading one published state, and what they still need.
+
+    If the state is withdrawn during a download, this record tells the server which data to keep. Any thread
+    may call the methods.
+    """
 
     def __init__(self, num_chunks: int, chunk: int) -> None:
         self._num_chunks, self._chunk = num_chunks, chunk
@@ -57,7 +67,11 @@ class Visits:
         self._last = time.monotonic()
 
     def see(self, visitor: Visitor, fetch: str, have: str) -> None:
-        """Record a request from `visitor`, with the fetch ID and the chunk bitmap if the request has them."""
+        """Record that a request has arrived on the connection `visitor`.
+
+        `fetch` is the ID of the client's download. `have` is the encoded bitmap of the chunks that the client
+        already has. Each is empty if the request did not include it.
+        """
         missing = None if not have else _parse(have, self._num_chunks)
         with self._lock:
             self._visitors[visitor] = fetch
@@ -118,7 +132,11 @@ def dump(have: Mask) -> str:
 
 
 def _parse(have: str, num_chunks: int) -> Mask | None:
-    """Return the chunks that are missing according to a header value, or None if the value is invalid."""
+    """Decode the header in which a client lists the chunks that it has.
+
+    The result is inverted: it is True for each chunk that the client lacks. Return None if the header is
+    invalid.
+    """
     try:
         raw = base64.b64decode(have, validate=True)
     except (binascii.Error, ValueError):

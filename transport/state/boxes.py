@@ -24,9 +24,10 @@ class Box:
         return math.prod(self.shape)
 
     def within(self, outer: Box) -> tuple[slice, ...]:
-        """Return the index that selects this box from a local tensor.
+        """Return the slices with which to index a local shard to get this part of the tensor.
 
-        The local tensor holds only the region `outer` of the global tensor. `outer` must enclose this box.
+        `outer` is the part of the global tensor that the shard holds, and must enclose this box. For example,
+        rows 6:8 are rows 2:4 of a shard that starts at row 4.
         """
         return tuple(
             slice(a - b, a - b + n) for a, b, n in zip(self.offset, outer.offset, self.shape, strict=True)
@@ -65,7 +66,10 @@ def cover(wanted: Box, held: Sequence[Box], prefer: int) -> list[tuple[int, Box]
 
 
 def pieces(box: Box, limit: int) -> Iterator[Box]:
-    """Split a box along its leading dimensions into parts of at most `limit` elements each."""
+    """Split a tensor slice into smaller slices of at most `limit` elements each.
+
+    The outermost dimensions are split first.
+    """
     if box.size <= limit:
         yield box
         return

@@ -34,9 +34,10 @@ _KINDS: Final = {layout: kind for kind, layout in _LAYOUTS.items()}
 
 
 class InPlace(NamedTuple):
-    """A marker for a tensor subclass instance whose inner tensors were received in place.
+    """A marker that says that an existing tensor subclass instance has received the data.
 
-    In the list of received tensors, the marker takes the position of the first inner tensor.
+    Such an instance wraps ordinary tensors, which are sent one by one. In the list of received tensors, this
+    marker replaces the first of them. The code that rebuilds the state then returns the existing instance.
     """
 
     tensor: torch.Tensor

@@ -19,7 +19,10 @@ from transport.state.manifest import Block, Manifest, TensorEntry
 from transport.state.tensors import is_gapless
 
 Read = Callable[[int, int], Iterable[memoryview]]
-"""A function that takes a start and an end offset, and yields those bytes of a state in memory layout."""
+"""A function that yields a state's bytes from a start offset to an end offset.
+
+The offsets refer to the bytes as they are sent, not as they are stored in a file.
+"""
 
 
 def is_dense(manifest: Manifest) -> bool:
@@ -34,7 +37,11 @@ def is_dense(manifest: Manifest) -> bool:
 
 
 def places(manifest: Manifest) -> list[tuple[TensorEntry, Block]]:
-    """Return each tensor with its byte range in the safetensors file's data, in file order."""
+    """Work out where each tensor is stored in a safetensors file.
+
+    Return pairs of a tensor's description and its byte range, in file order. The offsets count from the end
+    of the file's header.
+    """
     if is_dense(manifest):
         return [(e, manifest.blocks[e.block]) for e in sorted(manifest.tensors, key=lambda e: e.block)]
     found, end = [], 0
@@ -51,7 +58,10 @@ def dense_size(manifest: Manifest) -> int:
 
 
 def read_dense(manifest: Manifest, read: Read, start: int, end: int) -> Iterator[memoryview]:
-    """Yield a byte range of the file's data section. Only strided tensors are copied, one at a time."""
+    """Yield bytes `start` to `end` of the tensor data, as a safetensors file would store them.
+
+    Contiguous tensors are read without a copy. Other tensors are copied into row-major order, one at a time.
+    """
     for entry, place in places(manifest):
         low, high = max(start - place.offset, 0), min(end - place.offset, place.nbytes)
         if low >= high:
@@ -67,7 +77,11 @@ def read_dense(manifest: Manifest, read: Read, start: int, end: int) -> Iterator
 
 
 def from_dense(manifest: Manifest, content: memoryview) -> memoryview:
-    """Convert the tensor data of a safetensors file back to the memory layout that `manifest` describes."""
+    """Rearrange the tensor data of a safetensors file into the layout that `manifest` describes.
+
+    The file stores every tensor separately and in row-major order. In the result, tied tensors share their
+    bytes again, and transposed tensors have their original strides.
+    """
     if manifest.size > len(content):
         raise MalformedState("the file contains less tensor data than its manifest describes")
     data = bytearray(manifest.size)
@@ -85,7 +99,11 @@ def _nbytes(entry: TensorEntry) -> int:
 
 
 def _elements(entry: TensorEntry, data: bytearray, offset: int) -> npt.NDArray[np.generic]:
-    """Return a numpy view of a tensor's elements as raw bits, without the dimensions of size one."""
+    """Return a numpy view of one tensor within the buffer `data`.
+
+    The view treats each element as raw bits, so it works for dtypes that numpy lacks. Dimensions of size one
+    are left out.
+    """
     size = ITEMSIZES[entry.dtype]
     dims = [(n, stride * size) for n, stride in zip(entry.shape, entry.strides, strict=True) if n != 1]
     kind = np.dtype(f"u{size}" if size <= 8 else f"V{size}")

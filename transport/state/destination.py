@@ -38,15 +38,25 @@ from transport.state.tree import Leaf, unflatten
 
 @dataclass(slots=True)
 class _Home:
-    """The memory that receives one block of bytes, and the tensors to fill when the block is complete."""
+    """The place where one contiguous block of incoming bytes is written.
+
+    Ideally this is the memory of the local tensor itself. Otherwise it is a new buffer. The tensors are then
+    filled or created from the buffer when the block is complete.
+    """
 
     block: Block
     memory: torch.Tensor
-    """A flat uint8 tensor: the block's final memory, or a buffer to copy from."""
+    """The memory to write to, as a flat uint8 tensor.
+
+    It is either the final memory of the tensors or a temporary buffer.
+    """
     missing: int
     copies: list[tuple[TensorEntry, torch.Tensor]] = field(default_factory=list)
     late: list[int] = field(default_factory=list)
-    """The indices of the tensors that do not exist locally and will be created as views of `memory`."""
+    """The indices of the incoming tensors that this process does not have yet.
+
+    They are created as views of `memory` once all of its bytes have arrived.
+    """
     view: memoryview | None = field(init=False)
     """A view of `memory` that a socket can write to, or None if `memory` is on a device."""
 
@@ -92,11 +102,18 @@ class Destination:
         return result
 
     def _pieces(self, start: int, end: int) -> Iterator[tuple[_Home, int, int]]:
-        """Yield each block that a byte range touches, with the start and end of the range in that block."""
+        """Split a range of the incoming bytes at the boundaries between blocks.
+
+        Yield `(home, low, high)` for each block. `home` is where the block is written. `low` and `high` are
+        offsets within the block.
+        """
         return ((self._homes[i], low, high) for i, low, high in find(self.manifest.blocks, start, end))
 
     def in_place(self, start: int, end: int) -> bool:
-        """Return True if bytes `start` to `end` go to host memory, without being staged for a device."""
+        """Return whether bytes `start` to `end` are all destined for CPU memory.
+
+        A socket can write there directly. Bytes for a GPU must pass through a temporary CPU buffer.
+        """
         return all(home.view is not None for home, _, _ in self._pieces(start, end))
 
     @torch.no_grad()

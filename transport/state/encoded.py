@@ -38,18 +38,24 @@ PAGE: Final = 4096
 """The page size in bytes. The header is padded so that the data section is page-aligned."""
 
 MANIFEST_KEY: Final = "ftkit.manifest"
-"""The key in a safetensors file's `__metadata__` that holds the manifest for rebuilding the state."""
-CONVERTED_KEY: Final = "ftkit.manifest.converted"
-"""The metadata key that replaces `MANIFEST_KEY` if tied or strided tensors were rearranged for the file.
+"""The safetensors metadata key under which this package describes the saved state.
 
-Earlier releases do not know this key, so they reject such a file instead of misreading it.
+The description (the manifest) is stored in the header's `__metadata__`. `decode` needs it to rebuild the
+dicts and lists around the tensors.
+"""
+CONVERTED_KEY: Final = "ftkit.manifest.converted"
+"""The metadata key that is used instead of `MANIFEST_KEY` for a file with rearranged tensors.
+
+Safetensors cannot store tied or non-contiguous tensors as they lie in memory, so they are rearranged. Earlier
+releases do not know this key. They reject such a file instead of misreading it.
 """
 
 
 class Encoded(DeprecatedEncodedNames):
-    """A state encoded as a manifest and a sequence of bytes.
+    """A state that is ready to be sent or written to a file.
 
-    The bytes share memory with the original tensors, so the object is valid only until those tensors change.
+    It consists of a description of the state (the manifest) and the bytes of the tensors. Those bytes are not
+    copies. The object is therefore valid only until the original tensors change.
     """
 
     def __init__(self, manifest: Manifest, memories: list[torch.Tensor]) -> None:

@@ -46,7 +46,10 @@ class _View:
 
 @dataclass(slots=True)
 class _Group:
-    """Tensors that are sent together as one contiguous block of bytes, and the memory of that block."""
+    """Tensors that share memory, such as tied weights, together with that memory.
+
+    The memory is sent once, as one contiguous block. A tensor that shares nothing forms a group of its own.
+    """
 
     views: list[_View]
     memory: torch.Tensor  # flat uint8
@@ -135,7 +138,11 @@ def _pack(views: list[_View]) -> list[_Group]:
 
 
 def _dense(views: list[_View]) -> _Group:
-    """Make a contiguous copy of a tensor that has gaps. All `views` are aliases of that one tensor."""
+    """Make a contiguous copy of a tensor with gaps between its elements, such as `x[::2]`.
+
+    The state may refer to that tensor several times. `views` lists these references, and all of them share
+    the one copy.
+    """
     tensor = views[0].leaf.tensor.contiguous()
     memory = memory_of(tensor)
     copies = [_View(view.index, replace(view.leaf, tensor=tensor), 0, memory.numel()) for view in views]

@@ -37,14 +37,21 @@ MAX_CHUNK: Final = 1 << 30
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True):
-    """A contiguous byte range in the data section."""
+    """The position of one piece of tensor memory within the bytes that are sent for a state.
+
+    A block usually holds one tensor. Tensors that share memory, such as tied weights, share a block.
+    """
 
     offset: int
     nbytes: int
 
 
 class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
-    """The description of one tensor in a manifest, as a strided view of a block of the state's bytes."""
+    """The metadata of one tensor in a state that is sent.
+
+    It gives the tensor's name, dtype and shape. It also says where the tensor's elements lie within the sent
+    bytes.
+    """
 
     name: str
     dtype: str
@@ -70,7 +77,11 @@ class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a published state that a receiver needs before it can fetch the state's bytes."""
+    """The table of contents of a published state.
+
+    It lists the tensors, the position of their bytes, and the dicts and lists that contain them. A receiver
+    downloads it before the data.
+    """
 
     format: int = FORMAT
     version: str = ""
@@ -82,11 +93,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The number of bytes that each checksum covers; the last chunk may be shorter."""
     algo: str = ALGORITHM
     etag: str
-    """A digest of the layout. Two sources with the same digest store each tensor at the same offset."""
+    """A hash of how the state's bytes are arranged. It does not cover the tensors' values.
+
+    Two sources with the same hash store each tensor at the same offset.
+    """
     blocks: list[Block]
     tensors: list[TensorEntry]
     tree: Any
-    """The state's nested structure as JSON values, in which `["T", i]` stands for `tensors[i]`."""
+    """The state's dicts, lists and plain values, encoded as JSON.
+
+    Each tensor is replaced by a placeholder: `["T", i]` stands for `tensors[i]`.
+    """
     hashes: str | None = None
     """The concatenated checksums of all chunks in hexadecimal, or None if they are not computed yet."""
     file_header: str | None = None

@@ -36,16 +36,21 @@ from transport.state.tree import LEAF_TAGS, MAX_DEPTH, join_path, numpy_dtype, u
 
 @dataclass(slots=True)
 class Target:
-    """The destination of one tensor of the manifest: an existing tensor, or one to allocate."""
+    """Where one incoming tensor goes.
+
+    If the local state already has the tensor, the data is written into it. Otherwise a new tensor is
+    allocated.
+    """
 
     memory: torch.Tensor | None = None
     """The existing tensor's local memory; None when it has to be allocated."""
     result: object = None
     """The value that appears in the received state."""
     finish: Callable[[torch.Tensor], object] = field(default=lambda tensor: tensor)
-    """A function that converts a newly allocated tensor into its value in the received state.
+    """A function that turns a newly allocated and filled tensor into its final form.
 
-    The function is called after the tensor has been filled with the received data.
+    For example, a numpy array is sent as a tensor of bytes. This function then converts the bytes back to an
+    array.
     """
     box: Box | None = None
     """The slice of the global tensor that `memory` holds. It is set only when resharding."""
@@ -68,7 +73,11 @@ def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
 
 _MISSING: Final = object()
 _DICTS: Final = {"d": 1, "od": 2, "dd": 2, "c": 1}
-"""The position of the first key in the JSON array that encodes a dict, by the array's type tag."""
+"""For each kind of dict, the index at which the items start in its JSON encoding.
+
+Such a dict is encoded as a list that begins with a type tag, such as `"d"`. Some kinds have one more field
+before the first key.
+"""
 _LISTS: Final = {"l": 1, "t": 1, "q": 2}
 
 
@@ -91,7 +100,10 @@ class _Matcher:
         self._manifest, self._boxes = manifest, boxes
         self.targets = [Target() for _ in manifest.tensors]
         self._dtensors: dict[tuple[object, ...], DTensor] = {}
-        """The existing DTensors, by mesh shape and placements."""
+        """Examples of the local state's DTensors, keyed by mesh shape and placements.
+
+        An incoming DTensor that does not exist here is created on the device mesh of such an example.
+        """
 
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
         if depth > 2 * MAX_DEPTH:
@@ -205,9 +217,10 @@ class _Matcher:
         target.finish = partial(_array, dtype, shape)
 
     def make_missing(self) -> None:
-        """Arrange for each missing DTensor to be created on the mesh of a similar existing DTensor.
+        """Plan how to create the incoming DTensors that the local state lacks.
 
-        The existing DTensor must have the same mesh shape and placements.
+        Creating a DTensor requires a device mesh. The mesh is taken from a local DTensor with the same mesh
+        shape and placements. Raise `StateMismatch` if there is no such DTensor.
         """
         for entry, target in zip(self._manifest.tensors, self.targets, strict=True):
             if target.dist is not None:

@@ -18,9 +18,10 @@ from transport.state.tensors import memory_view
 
 PIECE: Final = 8 << 20
 RING: Final = 16
-"""The normal maximum number of host buffers that one fetch uses for copies to a device.
+"""The usual limit on the CPU buffers that one download to a GPU uses.
 
-It allows one buffer per connection, plus a few for chunks that are waiting for their checksums.
+Each connection needs one buffer for the chunk that it is receiving. A few more hold chunks whose checksums
+have not arrived yet.
 """
 PATIENCE_S: Final = 0.1
 """The number of seconds to wait for a free host buffer before allocating an extra one."""
@@ -45,7 +46,10 @@ def wait_for_device(device: torch.device) -> None:
 
 
 def read_device(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryview]:
-    """Yield bytes `low` to `high` of device memory. Each piece is valid until the next is requested."""
+    """Copy bytes `low` to `high` of a device tensor to the CPU, and yield them piece by piece.
+
+    All pieces use the same buffer. Requesting the next piece overwrites the previous one.
+    """
     buffer = host_buffer(min(PIECE, high - low))
     for start in range(low, high, PIECE):
         piece = memory[start : min(high, start + PIECE)]
@@ -53,11 +57,13 @@ def read_device(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryvie
 
 
 class Ring:
-    """A thread-safe pool of host buffers in which received chunks are staged for copying to a device.
+    """A thread-safe pool of CPU buffers for data on its way from a socket to a GPU.
 
-    A chunk occupies a buffer from its first byte until it has been verified and copied. If all buffers are
-    occupied, waiting for one could deadlock, because the chunks in them may need data from the waiting
-    thread. After a short wait, the pool therefore allocates an extra buffer.
+    Each chunk of a download is received into one buffer. The buffer is released when the chunk has been
+    verified and copied to the device.
+
+    If no buffer is free, the pool waits briefly and then allocates an extra one. A longer wait could
+    deadlock, because the unfinished chunks may need data from the waiting thread.
     """
 
     def __init__(self, nbytes: int) -> None:
@@ -82,7 +88,10 @@ class Ring:
             return self._held[chunk]
 
     def leave(self, chunk: int, places: Sequence[tuple[torch.Tensor, int]]) -> None:
-        """Copy parts of a chunk's buffer to their destinations, and release the buffer."""
+        """Copy a received chunk from its CPU buffer to the device, and release the buffer.
+
+        `places` lists pairs of a tensor to fill and the offset of that tensor's bytes in the buffer.
+        """
         buffer = self._held[chunk]
         with self._copying:
             for memory, at in places:

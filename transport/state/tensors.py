@@ -20,18 +20,29 @@ from transport.errors import UnsupportedState
 
 
 class DistSpec(msgspec.Struct, frozen=True, array_like=True):
-    """The global shape, strides, placements and mesh shape of a DTensor whose local shard is sent."""
+    """A description of how a DTensor is distributed.
+
+    Only a rank's local shard is sent. This record adds the global shape and strides, the placements, and the
+    shape of the device mesh.
+    """
 
     shape: tuple[int, ...]
     stride: tuple[int, ...]
     placements: tuple[str, ...]
     mesh_shape: tuple[int, ...]
     offset: tuple[int, ...] | None = None
-    """The offset of the local shard in the global tensor; None if the shard is not one slice."""
+    """The position of the local shard's first element in the global tensor.
+
+    It is None if the shard is not a single rectangular slice.
+    """
 
 
 def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec | None]:
-    """Return a tensor's local data as a plain detached tensor, and its `DistSpec` (None if not a DTensor)."""
+    """Return the data that this rank holds of a tensor, and how the tensor is distributed.
+
+    The data is a plain detached tensor; for a DTensor it is the local shard. The second result is a
+    `DistSpec` for a DTensor, and None otherwise.
+    """
     dist = None
     if isinstance(value, DTensor):
         dist = dist_spec(value)
@@ -56,7 +67,10 @@ def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec
 
 
 def dist_spec(value: DTensor) -> DistSpec:
-    """Describe the distribution of a DTensor in plain values."""
+    """Return a `DistSpec` for a DTensor.
+
+    It contains only numbers and strings, so it can be sent as JSON.
+    """
     offset: tuple[int, ...] | None = None
     if all(type(p) in (Shard, Replicate) or _is_one_run(value, i) for i, p in enumerate(value.placements)):
         _, offset = compute_local_shape_and_global_offset(value.shape, value.device_mesh, value.placements)
@@ -106,21 +120,27 @@ def contiguous_stride(shape: Sequence[int]) -> tuple[int, ...]:
 
 
 def same_stride(shape: Sequence[int], a: Sequence[int], b: Sequence[int]) -> bool:
-    """Return True if two strides address the same elements; dimensions of size 1 are ignored."""
+    """Return whether the strides `a` and `b` arrange a tensor of this shape in the same way.
+
+    The stride of a dimension of size 1 has no effect, so it is ignored.
+    """
     return all(n <= 1 or x == y for n, x, y in zip(shape, a, b, strict=True)) or 0 in shape
 
 
 def num_elements_spanned(shape: Sequence[int], stride: Sequence[int]) -> int:
-    """Return the number of storage elements that a strided tensor spans, including gaps; 0 if it is empty."""
+    """Return how many storage elements lie between a tensor's first and last element, inclusive.
+
+    Gaps count too. For example, three elements with stride 2 span five elements. An empty tensor spans none.
+    """
     if 0 in shape:
         return 0
     return 1 + sum((n - 1) * s for n, s in zip(shape, stride, strict=True))
 
 
 def is_gapless(shape: Sequence[int], stride: Sequence[int]) -> bool:
-    """Return True if a strided tensor uses all memory between its first and its last element.
+    """Return whether a tensor uses all memory between its first and its last element.
 
-    The elements may overlap.
+    A transposed matrix does, but `x[::2]` does not. Elements may share memory, as they do after `expand`.
     """
     reach = 1
     for s, n in sorted((s, n) for n, s in zip(shape, stride, strict=True) if n > 1):
@@ -140,7 +160,10 @@ def covers(spans: Iterable[tuple[int, int]], end: int) -> bool:
 
 
 def overlaps_itself(shape: Sequence[int], stride: Sequence[int]) -> bool:
-    """Return True if two indices may address one element, as in an expanded tensor or a sliding window."""
+    """Return whether two elements of a tensor may share the same memory.
+
+    This happens after `expand`, and with sliding windows.
+    """
     reach = 1
     for s, n in sorted((s, n) for n, s in zip(shape, stride, strict=True) if n > 1):
         if s < reach:
@@ -164,7 +187,10 @@ def memory_of(tensor: torch.Tensor) -> torch.Tensor:
 def view_of_bytes(
     memory: torch.Tensor, dtype: torch.dtype, offset: int, shape: Sequence[int], stride: Sequence[int]
 ) -> torch.Tensor:
-    """Return a strided view of flat uint8 memory, starting `offset` bytes into it."""
+    """Interpret raw bytes as a tensor with the given dtype, shape and strides.
+
+    `memory` is a flat uint8 tensor, and the result starts `offset` bytes into it. Nothing is copied.
+    """
     start = memory.storage_offset() + offset
     if start % dtype.itemsize:
         raise ValueError(f"byte {start} of the storage is not aligned for {dtype}")

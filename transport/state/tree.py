@@ -41,7 +41,11 @@ _NUMPY_KINDS: Final = "biufcSUmM"
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """One tensor of a state: its path, its local memory and, for a DTensor, how it is distributed."""
+    """One tensor that was found in a nested state.
+
+    `path` says where it was found, such as `model/weight`. For a DTensor, `tensor` is the local shard and
+    `dist` describes the sharding.
+    """
 
     path: str
     tensor: torch.Tensor
@@ -59,7 +63,11 @@ def flatten(state: object) -> tuple[Any, list[Leaf]]:
 
 
 def unflatten(tree: object, leaves: Sequence[object]) -> object:
-    """Rebuild a state from its skeleton, replacing each `["T", i]` with `leaves[i]`."""
+    """Rebuild a state from the two results of `flatten`.
+
+    `tree` is the nested structure, with placeholders for the tensors. Each placeholder `["T", i]` is replaced
+    with `leaves[i]`.
+    """
     try:
         return _Decoder(leaves).decode(tree, 0)
     except MalformedState:
@@ -87,7 +95,10 @@ def bytes_of_array(array: np.ndarray[Any, Any]) -> torch.Tensor:
 
 
 def join_path(path: str, key: object) -> str:
-    """Return the path of the item with this key in the container at `path`."""
+    """Append a dict key or list index to a path within the state.
+
+    For example, `"model"` and `"weight"` give `"model/weight"`.
+    """
     text = key if isinstance(key, str) else repr(key)
     return f"{path}/{text}" if path else text
 
@@ -301,7 +312,10 @@ def _numpy_scalar(name: object, data: str) -> Any:
 
 
 LEAF_TAGS: Final = frozenset(("T", "n", "B", "BA"))
-"""The tags that stand for a tensor, or for a value whose memory is sent as a tensor."""
+"""The JSON type tags of values whose data is sent separately, as a tensor.
+
+These values are tensors, numpy arrays, and large `bytes` or `bytearray` objects.
+"""
 _PLAIN: Final[dict[str, Callable[..., Any]]] = {
     "u": lambda data: bytes.fromhex(data).decode("utf-8", "surrogatepass"),
     "i": lambda data: int(data, 16),
