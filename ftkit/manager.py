@@ -45,7 +45,10 @@ if TYPE_CHECKING:
 
 
 class Manager(DeprecatedManagerNames):
-    """One rank of one replica group in a fault-tolerant job.
+    """The object through which a training process takes part in a fault-tolerant job.
+
+    Each process (rank) creates one manager. A replica group is a set of ranks that together hold one copy of
+    the model.
 
     Args:
         pg: the process group for the gradients; the default is NCCL for a model on a GPU, and otherwise gloo.
@@ -55,11 +58,11 @@ class Manager(DeprecatedManagerNames):
         state_dict: returns the live state without copying it, as nested dicts and lists of tensors and
             numbers.
         state: the objects that a joining replica receives from its peers, by name. Any object with
-            `state_dict` and `load_state_dict` is accepted. It replaces the two callbacks. See
+            `state_dict` and `load_state_dict` is accepted. This argument replaces the two callbacks. See
             `register_state`.
         min_replicas: the minimum number of replica groups for a step; `min_replica_size` is a synonym.
-        transport: how state is sent for healing: "http" (the default), "pg" (over the process group), or a
-            custom `Transport`.
+        transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
+            group), or a custom `Transport`.
         user_data: a few strings that the other members can read.
         handle_sigterm: whether to leave the job gracefully at the next step boundary after SIGTERM.
         settings: any field of `ftkit.config.Settings`, such as `etcd`, `job` or `replica_id`.
@@ -119,11 +122,14 @@ class Manager(DeprecatedManagerNames):
     # -- the step ----------------------------------------------------------------------------------
 
     def start_step(self) -> int:
-        """Begin a step unless one is in progress, first joining a quorum and healing if necessary.
+        """Begin a training step, and return the number of steps that were committed so far.
 
-        Return the number of committed steps, which is the same on all replicas, including one that has just
-        healed. Compute step-dependent values from this number, not from an earlier `current_step()`. The call
-        needs no communication while the quorum is unchanged.
+        If a step is already in progress, no new step begins. If necessary, this replica first joins the
+        quorum, which is the set of replicas that train together. A replica that is behind also receives the
+        current state from its peers. The call needs no communication while the quorum is unchanged.
+
+        The returned number is the same on all replicas, including one that has just caught up. Compute
+        step-dependent values from this number, not from an earlier `current_step()`.
 
         Raises:
             Left: this group was drained or has received SIGTERM; it is a SystemExit with code 0.
@@ -135,9 +141,10 @@ class Manager(DeprecatedManagerNames):
         return self._engine.start_step()
 
     def join(self) -> None:
-        """Join a quorum and heal if necessary, without beginning a step.
+        """Join the replicas that are training, without beginning a step.
 
-        Calling this method again has no effect. It raises the same errors as `start_step`.
+        If this replica is behind, it receives the current state from its peers. Calling this method again has
+        no effect. It raises the same errors as `start_step`.
         """
         self._engine.join()
 
@@ -208,10 +215,11 @@ class Manager(DeprecatedManagerNames):
         return self._engine.should_commit()
 
     def finish_step(self, error: BaseException | None = None) -> None:
-        """Report that the optimizer update was applied, or pass the `error` that interrupted it.
+        """Tell the manager that the optimizer update has ended. `ftkit.Optimizer` does this for you.
 
-        After an error, this replica heals from a peer. `ftkit.Optimizer` calls this method. If nothing calls
-        it, the next `start_step` assumes that the update was applied.
+        If an exception interrupted the update, pass the exception as `error`. This replica then replaces its
+        half-updated state with the state of a peer. If this method is never called, the next `start_step`
+        assumes that the update succeeded.
         """
         self._engine.finish_step(error)
 
@@ -257,7 +265,10 @@ class Manager(DeprecatedManagerNames):
 
     @property
     def quorum_id(self) -> int:
-        """The id of the current step's quorum, or 0 before this replica has joined a quorum."""
+        """The id of the current quorum, which is the set of replicas that train this step together.
+
+        The id is 0 until this replica has joined a quorum.
+        """
         return self._engine.quorum_id
 
     @property
@@ -301,19 +312,25 @@ class Manager(DeprecatedManagerNames):
         return self._engine.participating_rank()
 
     def is_participating(self) -> bool:
-        """Return whether this group is in a quorum, and therefore contributes its gradients to each step."""
+        """Return whether this replica group is currently one of the groups that train together.
+
+        Only those groups contribute gradients to a step.
+        """
         return self._engine.step.rank.plan is not None
 
     def is_checkpoint_writer(self) -> bool:
-        """Return whether this rank should write checkpoints, which is true for one rank in each quorum."""
+        """Return whether this rank should write checkpoints.
+
+        Among all the replicas that train together, only one rank gets True.
+        """
         self._engine.finish_update()
         return self.settings.group_rank == 0 and self._engine.saves and not self._engine.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
-        """Return whether the ranks of this group should write a checkpoint together.
+        """Return whether this replica group is the one that should write checkpoints.
 
-        The result is the same on all ranks of the group, and is valid from a committed step until the next
-        `zero_grad`.
+        Use this when all ranks of a group write a checkpoint together. The result is the same on all ranks of
+        the group. It is valid after a committed step, until the next `zero_grad`.
         """
         self._engine.finish_update()
         # Ranks learn of an exclusion at different times, but must all give the same answer.
@@ -339,11 +356,14 @@ class Manager(DeprecatedManagerNames):
     # -- state -------------------------------------------------------------------------------------
 
     def register_state(self, state: Mapping[str, Stateful]) -> None:
-        """Add named objects to the replicated state, like `Manager(state=...)`, before the first step.
+        """Register objects whose state a joining replica receives from its peers.
 
-        Replicas compare the parameters of the modules and the state of the optimizers among the objects.
-        ftkit's own wrappers may be passed in place of what they wrap. A `DataLoader` of this manager is
-        always healed, whether or not it is passed.
+        This has the same effect as `Manager(state=...)`. Call it before the first step. ftkit's own wrappers
+        may be passed in place of what they wrap. The state of this manager's `DataLoader` is always
+        transferred, whether or not the loader is passed.
+
+        The replicas also compare the parameters of the registered modules and the state of the registered
+        optimizers.
 
         Raises:
             ConfigError: an object lacks `state_dict` or `load_state_dict`, a name is in use, or this replica
@@ -355,7 +375,10 @@ class Manager(DeprecatedManagerNames):
         self._engine.add_objects({name: item for name, item in objects.items() if not self._heals(item)})
 
     def _heals(self, item: object) -> bool:
-        """Return whether `item` is this manager or one of its loaders, which register their own state."""
+        """Return whether `item` is this manager itself or one of its data loaders.
+
+        These objects register their own state for transfer to joining replicas. `register_state` skips them.
+        """
         is_ours = getattr(item, "__dict__", {}).get("_engine") is self._engine
         return is_ours and not isinstance(item, torch.nn.Module | torch.optim.Optimizer)
 
@@ -368,7 +391,11 @@ class Manager(DeprecatedManagerNames):
             )
 
     def register_state_dict_fn(self, name: str, load: Load, save: Save) -> None:
-        """Add a named part to the replicated state, which a joining replica receives from its peers."""
+        """Register two functions that transfer a piece of training state to joining replicas.
+
+        `save` is called on a replica that has the current state. `load` receives the result on the joining
+        replica. `name` identifies this piece of the state.
+        """
         self._refuse_after_join(name)
         if self._engine.peers is not None and name != "local training":
             self._engine.refuse_shared(name)

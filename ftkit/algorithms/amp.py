@@ -45,7 +45,11 @@ class GradScaler(torch.amp.GradScaler):
         self._passes.share_scale()
         self._committed = False
         self._lost = False
-        """Whether the step of any optimizer has failed to commit since the last `update`."""
+        """Whether a training step has failed since the last `update`.
+
+        With several optimizers, one failed `step` call is enough. `update` then keeps the loss scale as it
+        is.
+        """
         manager.register_state_dict_fn(name, self._load, self.state_dict)
         manager.on_commit(lambda: self._vote(True))
         manager.on_abort(lambda: self._vote(False))
@@ -55,16 +59,19 @@ class GradScaler(torch.amp.GradScaler):
         self._committed = committed
 
     def _is_committed(self) -> bool:
-        """Return whether the last commit vote succeeded.
+        """Return whether the replicas agreed to apply the last training step.
 
-        With several optimizers, the commit hook runs only after the last one has stepped, so the result of
-        the vote is also checked directly.
+        A commit hook normally records that result. With several optimizers, the hook runs only after the last
+        optimizer has stepped. This method therefore also reads the result of the vote directly.
         """
         updates = self._passes.updates
         return self._committed or (updates.is_incomplete and updates.committed)
 
     def _forget(self) -> None:
-        """Make the scaler forget an abandoned step, in which `unscale_` may already have been called."""
+        """Reset the scaler after a training step was abandoned, and keep the loss scale.
+
+        torch allows only one `unscale_` call per step. The abandoned step may already have made that call.
+        """
         self._lost = False
         if self.is_enabled() and self._scale is not None:
             super().update(self.get_scale())

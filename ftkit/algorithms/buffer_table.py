@@ -14,7 +14,10 @@ from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_st
 from ftkit.runtime.digest import checksum
 
 _SMALL_BYTES = 4096
-"""How many leading bytes of each CPU buffer are compared in every step (in under a microsecond)."""
+"""The number of bytes at the start of each CPU buffer that are checked for changes in every step.
+
+Comparing this many bytes takes less than a microsecond.
+"""
 
 
 class Slot(NamedTuple):
@@ -26,7 +29,10 @@ class Slot(NamedTuple):
 
     @property
     def is_statistic(self) -> bool:
-        """Whether the buffer is a running statistic, as in BatchNorm, which training does not read."""
+        """Whether the buffer is a running statistic, such as BatchNorm's `running_mean`.
+
+        The output of a training forward pass does not depend on such a buffer.
+        """
         return keeps_running_statistics(self.module)
 
     @property
@@ -49,12 +55,18 @@ class Mark(NamedTuple):
         return cls(tensor, tensor.shape, _stamp(tensor), checksum([tensor]))
 
     def matches(self, tensor: torch.Tensor) -> bool:
-        """Return True if the buffer seems unchanged, without reading large buffers."""
+        """Return True if `tensor` appears not to have changed since this fingerprint was taken.
+
+        This is a quick check that skips the checksum. It can therefore miss a change in a large buffer.
+        """
         return tensor is self.tensor and _stamp(tensor) == self.stamp
 
 
 class BufferTable:
-    """The dense buffers of a model by name; modules may replace, add or delete them at any time."""
+    """Looks up the dense buffers of a model by name.
+
+    A module may replace, add or delete a buffer at any time. Every lookup therefore reads the modules again.
+    """
 
     def __init__(self, modules: Iterable[tuple[str, nn.Module]], ignored: Set[str]) -> None:
         self._owners = [(f"{name}." if name else "", module, buffers_of(module)) for name, module in modules]
@@ -77,7 +89,11 @@ class BufferTable:
 
 
 class Backup:
-    """Copies of some buffers from before the first forward pass of a step."""
+    """Copies of some of a model's buffers, taken before the first forward pass of a training step.
+
+    A forward pass can change buffers, such as BatchNorm's statistics. If the step fails, the copies undo
+    that.
+    """
 
     def __init__(self, slots: Mapping[str, Slot], *, unknown: Set[nn.Module] = frozenset()) -> None:
         """Copy the buffers in `slots`.
@@ -114,7 +130,11 @@ class Backup:
 
 
 class ExtraStates:
-    """Copies of what modules return from `get_extra_state`, from before the first forward pass of a step."""
+    """A backup of the extra state of a model's modules, for undoing a failed training step.
+
+    PyTorch lets a module keep arbitrary state through `get_extra_state` and `set_extra_state`. A forward pass
+    may change that state. The backup is therefore taken before the first forward pass of each step.
+    """
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         self._modules = [
@@ -139,7 +159,11 @@ class ExtraStates:
 
 
 def overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
-    """Copy values into buffers without changing their version counters, which autograd may still check."""
+    """Copy `values` into `buffers` without autograd noticing the write.
+
+    A normal in-place copy increments the tensor's version counter. A later backward pass that needs the
+    buffer would then raise an error.
+    """
     into, sources = [], []
     for buffer, value in zip(buffers, values, strict=True):
         if buffer.is_contiguous() or 0 not in buffer.stride():

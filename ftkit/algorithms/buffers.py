@@ -42,10 +42,18 @@ These checks find writes that went unnoticed, and stop the broadcast of buffers 
 """
 
 _BACKUP_BYTES = 64 * 2**20
-"""The memory limit for backups of buffers that are not yet known to change, as in the first steps."""
+"""The most memory, in bytes, to spend on backing up buffers as a precaution.
+
+In the first steps, for example, it is not known yet which buffers change. Buffers that are known to change
+are always backed up, and do not count toward this limit.
+"""
 
 _GUESSES = 2
-"""How many steps may fail because this replica started a buffer comparison that its peers did not start."""
+"""The number of training steps that may fail because of a wrong guess by this replica.
+
+A replica that sees a buffer change may guess that the other replicas see the change too. The replica then
+starts the collective that compares buffers. If the others do not take part, the step fails.
+"""
 
 _ALIGN = 16
 
@@ -63,19 +71,21 @@ class _Knowledge:
     """What this replica knows about which buffers change. This record is rolled back if a step fails."""
 
     is_active: bool
-    """Whether the model has buffers on any member."""
+    """Whether the model has buffers on at least one replica."""
     age: int = 0
     """The number of steps since the model was wrapped."""
     changing: Mapping[str, _Layout] = field(default_factory=dict)
     marks: Mapping[str, Mark] | None = None
-    """The fingerprints of this replica's buffers when the replicas last compared their buffers.
+    """Fingerprints of this replica's buffers, taken when the replicas last compared their buffers.
 
-    Unlike the fields above, this field may differ between replicas.
+    A buffer that no longer matches its fingerprint has changed since then. Each replica has its own
+    fingerprints. The fields above are the same on all replicas.
     """
     has_peer_surprise: bool = False
-    """Whether this replica received its state from a peer whose buffers had changed unexpectedly.
+    """Whether a supposedly constant buffer had changed on the peer that this replica copied.
 
-    The replicas have not compared their buffers since that change.
+    This replica received the buffer after the change, so it cannot detect the change itself. The flag is
+    cleared when the replicas next compare their buffers.
     """
 
 
@@ -83,10 +93,11 @@ class Buffers:
     """Broadcasts one model's buffers, and restores them after a failed step."""
 
     def __init__(self, manager: Manager, *, broadcasts: bool, has_bucket_flag: bool) -> None:
-        """Set up the broadcast.
+        """Set up the broadcast of one model's buffers.
 
-        `has_bucket_flag` says whether a gradient bucket can carry an extra element that requests a comparison
-        of buffers. Quantized buckets cannot.
+        A replica sometimes needs to ask the others to check which buffers have changed. The request can
+        travel as one extra element in a gradient all-reduce. `has_bucket_flag` says whether that is possible.
+        It is not possible with quantized gradients.
         """
         self._manager, self._engine = manager, engine_of(manager)
         self.broadcasts, self._has_bucket_flag = broadcasts, has_bucket_flag
@@ -95,7 +106,11 @@ class Buffers:
         self._device = torch.device("cpu")
         self._known = self._before = _Knowledge(is_active=False)
         self._step = 0
-        """The step to which `_before`, `_backup` and `_is_requested` belong."""
+        """The training step that this object last worked on.
+
+        `_before`, `_backup` and `_is_requested` are valid only for that step. They are reset when a new step
+        begins.
+        """
         self._backup: Backup | None = None
         self._is_requested = self._has_guessed = False
         self._failed_guesses = 0
@@ -154,12 +169,19 @@ class Buffers:
 
     @property
     def uses_bucket_flag(self) -> bool:
-        """Whether the last gradient bucket carries a flag that requests a comparison of buffers."""
+        """Whether the last gradient all-reduce has an extra element for reporting buffer changes.
+
+        A replica sets the element to ask all replicas to compare their buffers. The element is used only
+        while no buffer is known to change. In that case there is no broadcast that could carry the request.
+        """
         known = self._known
         return known.is_active and not known.changing and self.broadcasts and self._has_bucket_flag
 
     def wants_review(self) -> bool:
-        """Return True if a buffer that counts as constant has changed, or any buffer has a new shape."""
+        """Return True if the replicas should check again which buffers change.
+
+        One reason is that a supposedly constant buffer has changed. Another is that a buffer has a new shape.
+        """
         slots, changing, marks = self._table.slots(), self._known.changing, self._known.marks
         if self._known.has_peer_surprise:
             return True
@@ -170,7 +192,10 @@ class Buffers:
         return not all(name in slots and _layout(slots[name]) == layout for name, layout in changing.items())
 
     def request_review(self) -> None:
-        """Record that a replica has requested a comparison of buffers through the gradient bucket."""
+        """Remember to compare buffers with the other replicas at the end of this step.
+
+        This is called when the gradient all-reduce shows that some replica has asked for a comparison.
+        """
         self._enter_step()
         self._is_requested = True
 
@@ -210,7 +235,11 @@ class Buffers:
     # -- healing -------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return the agreed record of which buffers change, or None if buffers are not broadcast."""
+        """Return the description of the changing buffers that a joining replica needs.
+
+        The description includes their names, shapes and dtypes, but not their values. Return None if buffers
+        are not broadcast.
+        """
         if not self.broadcasts:
             return None
         changing = {name: tuple(layout) for name, layout in self._known.changing.items()}
@@ -286,9 +315,10 @@ class Buffers:
         return Backup(kept, unknown=unknown)
 
     def _review(self, *, forgets: bool) -> None:
-        """Agree with the other replicas on which buffers change, and broadcast those buffers.
+        """Compare buffer checksums with the other replicas, and broadcast the buffers that change.
 
-        With `forgets`, buffers that have not changed since the last comparison count as constant again.
+        Normally, a buffer that has changed once keeps being broadcast. With `forgets`, a buffer is dropped
+        from the broadcast if it has not changed since the last comparison.
         """
         slots, known = self._table.slots(), self._known
         marks = _marks(slots)
@@ -315,11 +345,14 @@ class Buffers:
             self._send()
 
     def _broadcast(self) -> None:
-        """Broadcast the changing buffers, after comparing all buffers if any replica requests that.
+        """Broadcast the buffers that are known to change.
 
-        The replicas exchange their requests first. That exchange also keeps replicas at different points in
-        their scripts from entering collectives of different sizes, which would crash gloo. The watchdog fails
-        such a step instead.
+        First, a small collective asks whether any replica wants to compare all buffers. If so, the comparison
+        runs before the broadcast.
+
+        The small collective is also a safeguard. Replicas at different points of the script could otherwise
+        enter collectives of different sizes, which crashes gloo. With the safeguard, the watchdog fails the
+        step instead.
         """
         own = [int(self.wants_review())]
         found = self._engine.step.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
@@ -329,7 +362,7 @@ class Buffers:
             self._send()
 
     def _send(self) -> None:
-        """Overwrite the changing buffers with those of the first member."""
+        """Copy the changing buffers from the first replica to all other replicas."""
         slots, changing = self._table.slots(), self._known.changing
         if self._message is None or self._message.layouts is not changing:
             self._message = _Message(changing, self._device)

@@ -96,7 +96,11 @@ def _group_norm(
 
 
 def _agree(manager: Manager, own: torch.Tensor) -> torch.Tensor:
-    """Return the largest norm of all replica groups, or this group's `own` norm if the step has failed."""
+    """Return the largest of the gradient norms that the replica groups have computed.
+
+    The norms can differ by rounding, but all groups must clip by the same number. If the step has failed,
+    return `own`, which is this group's norm.
+    """
     numbers = own.new_zeros(manager.num_participants())
     numbers[manager.participating_rank()] = own
     return numbers.max() if manager.allreduce(numbers, average=False).wait() else own

@@ -61,7 +61,11 @@ class DDPOptions:
 
     @property
     def syncs_buffers(self) -> bool:
-        """Whether buffers are broadcast during training; `forward_sync_buffers` takes precedence."""
+        """Whether buffers are broadcast during training.
+
+        `forward_sync_buffers` decides if it is given. Otherwise `broadcast_buffers` decides. The default is
+        True.
+        """
         given = self.broadcast_buffers if self.forward_sync_buffers is None else self.forward_sync_buffers
         return given is None or bool(given)
 
@@ -72,7 +76,10 @@ class DDPOptions:
 
     @property
     def finds_unused(self) -> bool:
-        """Whether a parameter that no replica has used is left without a gradient."""
+        """Whether `.grad` stays None for a parameter that no replica has used in a step.
+
+        Either `find_unused_parameters` or `static_graph` turns this on.
+        """
         return self.find_unused_parameters or self.static_graph
 
     def bucket_bytes(self, default: int = BUCKET_BYTES) -> int:

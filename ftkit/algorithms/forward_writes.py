@@ -32,7 +32,11 @@ _FIRST_STEPS = 2
 
 
 class ForwardWrites:
-    """The parameters of one model that its forward pass changes."""
+    """Detects which parameters a model modifies in its own forward pass.
+
+    For example, an `Embedding` with `max_norm` rescales the rows that it looks up. Such parameters may differ
+    between replicas.
+    """
 
     def __init__(self, manager: Manager) -> None:
         self._engine = engine_of(manager)
@@ -41,10 +45,18 @@ class ForwardWrites:
         self._watched: list[torch.Tensor] = []
         self._written: set[torch.Tensor] = set()
         self._idempotent: set[torch.Tensor] = set()
-        """Parameters that need no backup, because repeating the write changes nothing."""
+        """The weights of embeddings with `max_norm`.
+
+        Rescaling their rows a second time changes nothing. These weights therefore need no backup for a
+        failed step.
+        """
         self._step = self._num_steps = 0
         self.is_thorough = False
-        """Whether this step compares checksums, and looks for parameters that the forward pass replaces."""
+        """Whether the current step runs the expensive checks.
+
+        These checks compare parameter checksums before and after the forward pass. They also look for
+        parameters that the forward pass has replaced with new objects.
+        """
         self._versions: list[int] | None = None
         """The parameters' version counters before the current forward pass; None outside a forward pass."""
         self._checksums: dict[torch.Tensor, int] = {}

@@ -27,11 +27,14 @@ higher bits hold the number of rows.
 
 
 class Gathered(NamedTuple):
-    """The rows of all replicas; every replica gets the same rows."""
+    """The result of `all_gather`: the concatenated tensor, and this rank's position in it.
+
+    The concatenated tensor is the same on every replica.
+    """
 
     rows: torch.Tensor
     own: slice
-    """The range of this rank's own rows."""
+    """The slice of `rows` that this rank contributed."""
 
 
 def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = None) -> Gathered:
@@ -126,17 +129,21 @@ def _collect(x: torch.Tensor, lengths: Sequence[int], place: int) -> tuple[torch
 
 
 def _bytes(rows: torch.Tensor) -> torch.Tensor:
-    """View a tensor as bytes, so that summing it with zeros from other ranks preserves every bit."""
+    """Return a view of the tensor as raw bytes.
+
+    The gather is an all-reduce in which the other ranks contribute zeros for these rows. Adding bytes instead
+    of floats preserves every bit.
+    """
     return rows.view(-1).view(torch.uint8)
 
 
 def _attach(
     rows: torch.Tensor, x: torch.Tensor, start: int, add: Callable[[torch.Tensor], None]
 ) -> torch.Tensor:
-    """Connect the gathered `rows` to this rank's input `x` in the autograd graph.
+    """Return the gathered `rows` in a form that lets gradients flow back to this rank's input `x`.
 
-    In the backward pass, `add` sums the gradient over all ranks, and this rank's rows of the sum flow into
-    `x`.
+    `x` occupies the rows from `start` on. In the backward pass, the function `add` sums the gradient over all
+    ranks. `x` then receives the part of the sum that belongs to its own rows.
     """
     if not (x.requires_grad and torch.is_grad_enabled()):
         return rows

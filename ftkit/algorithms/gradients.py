@@ -36,7 +36,10 @@ def _is_part(parameter: torch.Tensor, grad: torch.Tensor) -> bool:
 
 
 def _sum_dtype(parameter: torch.Tensor, dtype: torch.dtype | None) -> torch.dtype:
-    """Return the dtype in which a gradient is summed: `dtype` if given, unless the parameter is complex."""
+    """Return the dtype to use for the all-reduce of this parameter's gradient.
+
+    The result is `dtype` if one is given. A complex parameter always keeps its own dtype.
+    """
     return parameter.dtype if dtype is None or parameter.is_complex() else dtype
 
 
@@ -46,9 +49,10 @@ def _not_recorded() -> AbstractContextManager[object]:
 
 
 class Bucket:
-    """Gradients that are reduced together in one flat tensor.
+    """A set of gradients that are copied into one flat tensor and averaged with a single all-reduce.
 
-    The tensor is allocated anew for each backward pass, except in a small first bucket, which keeps it.
+    The flat tensor is normally allocated again for each backward pass. Only a small first bucket reuses its
+    tensor.
     """
 
     def __init__(
@@ -59,17 +63,28 @@ class Bucket:
         is_first: bool = True,
         has_flag: bool = False,
     ) -> None:
-        """Plan the bucket; `dtype` is the dtype of the sums. Only a small first bucket keeps its memory."""
+        """Compute where each parameter's gradient goes in the flat tensor.
+
+        `dtype` is the dtype of the all-reduce. `is_first` marks the first bucket of a model. If that bucket
+        is small, its memory is reused between backward passes.
+        """
         self.parameters = parameters
         self.has_flag = has_flag
-        """Whether the bucket has an extra element that tells all replicas if any of them has set `flag`."""
+        """Whether the flat tensor ends with one extra element that holds `flag`.
+
+        After the all-reduce, the element is nonzero if any replica has set `flag`. This sends a yes-or-no
+        signal without a separate collective.
+        """
         self.flag = False
         self._dtype = dtype
         self._device = parameters[0].device
         self.copied_late = any(
             isinstance(p, DTensor) and p.device.type != p.device_mesh.device_type for p in parameters
         )
-        """Whether FSDP2 offloads the gradients to the CPU, so they are ready only after backward ends."""
+        """Whether FSDP2 offloads these gradients to the CPU.
+
+        Offloaded gradients are not ready until the backward pass ends, so the bucket cannot be sent earlier.
+        """
         self._layout: list[tuple[torch.Size, tuple[int, ...], int]] = []
         self._size = 0
         for parameter in parameters:
@@ -81,12 +96,22 @@ class Bucket:
         self._size += has_flag
         self.nbytes = self._size * dtype.itemsize
         self._keeps_memory = is_first and self.nbytes <= FIRST_BUCKET_BYTES and self._device.type == "cpu"
-        """Whether the memory is kept between passes, because a small copy is faster than an allocation."""
+        """Whether the flat tensor is reused in the next backward pass.
+
+        Reuse means that the averages must be copied out of the tensor. For a small bucket, that copy is
+        faster than a new allocation.
+        """
         self._flat = torch.empty(0)
         self._is_free = False
-        """Whether the memory was kept and no collective is using it."""
+        """Whether the flat tensor from the previous backward pass can be filled again.
+
+        This is False while an all-reduce may still be using the tensor.
+        """
         self.views: list[torch.Tensor] = []
-        """Each parameter's slice of the bucket, while the bucket has memory."""
+        """For each parameter, the view of the flat tensor that holds its gradient.
+
+        The list is empty while the flat tensor is not allocated.
+        """
 
     def fill(self, divisor: int = 1) -> torch.Tensor:
         """Copy in this group's gradients, divided by `divisor`; a missing gradient becomes zeros."""
@@ -115,7 +140,10 @@ class Bucket:
         return self.has_flag and bool(self._flat[-1])
 
     def refill(self) -> None:
-        """Overwrite a partial reduction with this group's own gradients."""
+        """Copy this replica group's gradients into the flat tensor again.
+
+        An interrupted all-reduce leaves partial sums in the tensor. They must be overwritten before a retry.
+        """
         self._copy(1)
 
     def _copy(self, divisor: int) -> None:

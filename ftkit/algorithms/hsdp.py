@@ -65,7 +65,11 @@ def replicate(
 
 
 def _items_of_lists(module: nn.Module) -> list[nn.Module]:
-    """Return the items of the outermost module lists; nested lists are flattened."""
+    """Return the submodules that `fully_shard` shards separately by default.
+
+    These are the items of each outermost `nn.ModuleList`, such as the blocks of a transformer. A list that is
+    itself an item of such a list is replaced by its own items.
+    """
     found: list[nn.Module] = []
     for part in module.children():
         is_item = isinstance(module, nn.ModuleList) and type(part) is not nn.ModuleList
@@ -80,11 +84,13 @@ def fully_shard(
     units: Iterable[nn.Module] | None = None,
     **options: Any,
 ) -> Replica:
-    """Shard a model over the ranks of its group, and average its gradients over the groups.
+    """Shard a model within its replica group, and average its gradients across the groups.
 
-    This applies torch's `fully_shard` with `options` to each unit and then to the module, and calls
-    `replicate`. FSDP2 gathers one unit at a time. By default, the units are the items of the outermost
-    module lists: the transformer blocks, but not the experts inside a block.
+    This applies torch's `fully_shard` with `options` to each submodule in `units`, and then to the whole
+    module. It then calls `replicate`.
+
+    FSDP2 gathers the parameters of one unit at a time. By default, the units are the items of each outermost
+    `nn.ModuleList`. In a transformer, each block is a unit, but the experts inside a block are not.
     """
     shard(module, units=units, **options)
     return replicate(manager, module)

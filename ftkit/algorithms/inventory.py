@@ -23,16 +23,27 @@ from ftkit.runtime.state import reshard
 
 
 class Inventory:
-    """The structure of a model, or of one rank's pipeline stages, at one moment."""
+    """A snapshot of which parameters and submodules a model has.
+
+    With pipeline parallelism, the snapshot covers the stages on this rank. `is_outdated` tells whether the
+    model's structure has changed since.
+    """
 
     def __init__(self, roots: Sequence[nn.Module]) -> None:
         self._roots = roots
         self.names: dict[torch.Tensor, str] = {}
-        """The names of all parameters, in the order of the buckets."""
+        """The name of each parameter.
+
+        The order of this dict decides how gradients are grouped into buckets.
+        """
         self.registered: list[torch.Tensor] = []
         """The parameters in the order of their registration, which does not depend on sharding."""
         self.groups: dict[torch.Tensor, list[ShardGroup]] = {}
-        """For each parameter, all FSDP2 parameter groups of the model or stage that contains it."""
+        """Maps each parameter to a list of FSDP2 parameter groups.
+
+        The list holds all groups of the parameter's model or pipeline stage, not only the parameter's own
+        group. The list is empty without FSDP2.
+        """
         self.modules: dict[str, nn.Module] = {}
         self.ignored: set[str] = set()
         """The names in `_ddp_params_and_buffers_to_ignore`."""
@@ -129,7 +140,11 @@ def _refuse_lazy(module: nn.Module) -> None:
 
 
 def in_order(module: nn.Module, groups: list[ShardGroup]) -> list[tuple[str, torch.Tensor]]:
-    """Return the named parameters, starting with those whose gradients are computed last (H4)."""
+    """Return the module's named parameters in the order that is used to plan gradient buckets.
+
+    The parameters of the first layers come first. The backward pass computes their gradients last. The order
+    must be the same on all replicas (invariant H4).
+    """
     places: dict[torch.Tensor, int] = {}
     for place, part in enumerate(module.modules()):
         for parameter in part.parameters(recurse=False):

@@ -52,10 +52,10 @@ class Scheduler(Protocol):
 
 
 def step_schedule(scheduler: Scheduler) -> bool:
-    """Step a scheduler and return True, or return False if it is a OneCycleLR that has reached its end.
+    """Advance a learning rate scheduler, and return whether it was advanced.
 
-    OneCycleLR raises an error when it is stepped past its end. A script cannot always avoid that, because the
-    number of steps depends on how many replicas take part, which is unknown when the scheduler is created.
+    A OneCycleLR that has reached its end is not advanced, because it would raise an error. A script cannot
+    always predict the total number of steps. That number depends on how many replicas take part.
     """
     one_cycle = torch.optim.lr_scheduler.OneCycleLR
     if isinstance(scheduler, one_cycle) and scheduler.last_epoch >= scheduler.total_steps:
@@ -65,7 +65,11 @@ def step_schedule(scheduler: Scheduler) -> bool:
 
 
 class _StepLost(Exception):
-    """Raised to abort a method of the wrapped optimizer before it applies an uncommitted update."""
+    """Signals that the replicas have voted to discard the current training step.
+
+    A hook raises this exception inside a method of the wrapped optimizer. The method then stops before it
+    applies the update.
+    """
 
 
 def _inner(name: str) -> Any:
@@ -129,9 +133,10 @@ class Optimizer(torch.optim.Optimizer):
         The optimizer does that for parameters that belong to no wrapped model.
         """
         self._averages: dict[torch.Tensor, tuple[TensorWeakRef, int]] | None = None
-        """The gradients that this optimizer averaged, with their version counters.
+        """The gradient tensors that this optimizer has already averaged, with their version counters.
 
-        The value is None until the optimizer first averages gradients.
+        A different tensor or counter shows that a gradient has changed and must be averaged again. The value
+        is None until the optimizer first averages gradients.
         """
         self._warned_of_averaging = self._warned_of_schedule = False
         self.optimizer = optimizer
@@ -349,7 +354,10 @@ class Optimizer(torch.optim.Optimizer):
 
     @contextmanager
     def _applying(self) -> Iterator[None]:
-        """Wrap the code that applies a committed update, and tell the manager whether it succeeded."""
+        """Return a context manager to put around the parameter update of a committed step.
+
+        On exit, ftkit's `Manager` is told whether the update finished or raised an exception.
+        """
         try:
             yield
         except BaseException as error:
@@ -370,11 +378,18 @@ class Optimizer(torch.optim.Optimizer):
         ) from error
 
     def _saves_or_loads(self) -> bool:
-        """Return whether the caller is saving or loading state, so that the call is not part of a step."""
+        """Return whether the current `step` or `zero_grad` call comes from code that saves or loads state.
+
+        For example, torch's `get_state_dict` calls `step` only to create missing optimizer state. Such a call
+        must not count as a training step.
+        """
         return self._engine.in_state_callback() or creates_state()
 
     def _unwrapped(self) -> list[torch.Tensor]:
-        """Return the trained parameters that belong to no wrapped model."""
+        """Return this optimizer's trainable parameters that are not in a model wrapped by ftkit.
+
+        No backward hook averages their gradients, so the optimizer has to do that.
+        """
         left = [p for p in parameters_of(self.optimizer) if p.requires_grad]
         for replica in self._engine.passes.replicas:
             left = [parameter for parameter in left if parameter not in replica.parameters]
@@ -390,17 +405,20 @@ class Optimizer(torch.optim.Optimizer):
         return False
 
     def mark_averaged(self) -> None:
-        """Treat the current gradients as averaged, after a change that is the same on all replicas."""
+        """Record that the gradients, as they are now, need no further averaging.
+
+        Call this after an operation that changes the gradients equally on all replicas, such as clipping. The
+        change would otherwise look like a new local gradient.
+        """
         if self._averages is not None:
             grads = ((p, p.grad) for p in self._unwrapped())
             self._averages = {p: (TensorWeakRef(g), g._version) for p, g in grads if g is not None}
 
     def average_what_is_left(self) -> None:
-        """Average the gradients of the parameters that belong to no wrapped model.
+        """Average the gradients that no model wrapper, such as `DistributedDataParallel`, takes care of.
 
-        Nothing is averaged if the script has already averaged these gradients. Without averaging, each
-        replica
-        would update the parameters from its own gradients, and the replicas would diverge.
+        Without this, each replica would update those parameters from its own gradients, and the replicas
+        would diverge. Nothing is averaged if the script has already averaged these gradients.
         """
         manager, passes = self._manager, self._engine.passes
         left = self._unwrapped() if passes.computes else []

@@ -25,7 +25,11 @@ _followers: OrderedDict[int, tuple[set[nn.Module], Around]] = OrderedDict()
 
 
 def follow_schedules(modules: Sequence[nn.Module], around: Around) -> RemovableHandle:
-    """Wrap `step()` in the context manager `around`, for each schedule with a stage among `modules`."""
+    """Make pipeline schedules run their `step()` method inside the context manager `around`.
+
+    This affects only schedules that have a stage in `modules`. Call `remove()` on the returned handle to undo
+    it.
+    """
     _wrap_schedules()
     handle = RemovableHandle(_followers)
     _followers[handle.id] = {part for module in modules for part in module.modules()}, around

@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass
 class _Pass:
-    """A backward pass in progress."""
+    """The bookkeeping for the running backward pass: which gradients are ready, and which were sent."""
 
     number: int
     averages: bool
@@ -55,9 +55,13 @@ class _Pass:
     buckets: list[Bucket]
     arrived: set[torch.Tensor] = field(default_factory=set)
     sent: list[Collective] = field(default_factory=list)
-    """The reductions of the buckets that were sent, in order."""
+    """The all-reduce calls that were started so far, one per gradient bucket, in order."""
     nested: bool = False
-    """Whether reentrant checkpointing nests backward passes in this one, so gradients arrive in parts."""
+    """Whether another backward pass has run inside this one.
+
+    Reentrant activation checkpointing does that. A parameter's gradient may then be computed in several
+    parts.
+    """
     streams: set[torch.cuda.Stream] = field(default_factory=set)
     """The CUDA streams on which gradients are computed."""
 
@@ -77,10 +81,11 @@ class Replica:
         by_wrapper: bool = False,
         is_pipeline: bool = False,
     ) -> None:
-        """Install the gradient hooks on the modules' parameters.
+        """Install the hooks that average the gradients of `modules`.
 
-        With `by_wrapper`, a backward pass averages its gradients only if it goes through the module that was
-        passed to `watch`. The gradients of other backward passes are averaged later, by `end`.
+        `by_wrapper` gives the behavior of the DDP wrapper. A backward pass then averages gradients only if it
+        goes through the module that was passed to `watch`. Gradients from other backward passes are averaged
+        later, by `end`.
         """
         self._manager, self._modules = manager, modules
         self._engine = engine_of(manager)
@@ -91,7 +96,11 @@ class Replica:
         self.num_shards = self._model.num_shards
         self.pipeline: torch.distributed.ProcessGroup | None = None
         self._trained: list[bool] = []
-        """The value of `requires_grad` of each parameter when `_names` was computed."""
+        """Each parameter's `requires_grad` flag, as last seen.
+
+        A difference shows that the script has frozen or unfrozen a parameter. `_names` is then computed
+        again.
+        """
         self._names: dict[torch.Tensor, str] = {}
         """The names of the parameters whose gradients are averaged."""
         self._in_schedule = False
@@ -104,7 +113,10 @@ class Replica:
         unused = ", and which are used" if self._finds_unused else ""
         buffers = "" if options.syncs_buffers else ", without buffers"
         self.sent = f"as {how} in buckets of {bucket_bytes} bytes{unused}{buffers}"
-        """A description of how gradients are sent, which must be equal on all replicas."""
+        """A text that describes the gradient all-reduce, including its dtype and bucket size.
+
+        All replicas must have the same text.
+        """
         self._cut: dict[tuple[bool, bool], list[Bucket]] = {}
         """The cached bucket plans.
 
@@ -116,15 +128,32 @@ class Replica:
         self.came: int | None = None
         self.syncs_gradients, self._has_told = True, False
         self._owes_in = 0
-        """The step in which gradients were accumulated but not averaged."""
+        """The training step that has local gradients which still need to be averaged, or 0.
+
+        For example, a backward pass under `no_sync` leaves such gradients.
+        """
         self._expects_in = 0
-        """The step in which the wrapper has run a forward pass whose backward pass is still to come."""
+        """The training step in which a backward pass is expected, or 0.
+
+        A forward pass through the wrapper sets the value. Averaging the gradients resets it.
+        """
         self._redirected_in = 0
-        """The step in which `forward_pass` is running."""
+        """The current training step while a `with forward_pass()` block is running, and otherwise 0.
+
+        That block prepares the forward pass itself. The module's hooks check this value so that they do not
+        repeat the work.
+        """
         self._held_back = False
-        """Whether the script has told FSDP2 not to reduce the gradients of the last backward pass."""
+        """Whether FSDP2's gradient sync was turned off for the most recent backward pass.
+
+        Scripts do that to accumulate gradients. `end` raises an error if a step finishes in this condition.
+        """
         self._initial: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """Tensors that DDP does not synchronize at the start, each with a copy of this replica's value."""
+        """Backups of the tensors that must keep this replica's own initial value, as (tensor, copy) pairs.
+
+        At the start of a job, one replica's state overwrites the state of the others. torch's DDP exempts
+        some tensors from that, such as ignored parameters. Those tensors are restored from these copies.
+        """
         self._gradient_hooks: list[Any] = []
         self._hooks = [] if by_wrapper else [follow_schedules(modules, self._scheduled)]
         num_wrappers = len(self._engine.passes.replicas)
@@ -196,9 +225,10 @@ class Replica:
         self._finish()
 
     def refresh(self) -> None:
-        """Read the model's parameters, buffers and submodules again, after its structure has changed.
+        """Scan the model again for parameters, buffers and submodules, after its structure has changed.
 
-        A heal and a training forward pass do this automatically.
+        This happens automatically in a training forward pass. It also happens after this replica has received
+        the state of another replica.
         """
         if not self._model.is_sharded:  # FSDP2 swaps parameters all the time, and cannot add any
             self._model = Inventory(self._modules)
@@ -264,7 +294,11 @@ class Replica:
     # -- the model -----------------------------------------------------------------------------------
 
     def _follow_model(self) -> None:
-        """Install the gradient hooks and track the buffers of the model's current parameters and modules."""
+        """Attach to the model as it is now.
+
+        This replaces the gradient hooks and updates the set of tracked buffers. It runs at construction, and
+        again whenever the model is rescanned.
+        """
         model = self._model
         self.parameters, self._trained = model.names.keys(), []
         for hook in self._gradient_hooks:
@@ -294,7 +328,10 @@ class Replica:
 
     @property
     def _buckets(self) -> list[Bucket]:
-        """The buckets, planned in the first backward pass, when the parameters are on their device."""
+        """The groups of gradients that are each averaged with one all-reduce.
+
+        They are not planned until the first backward pass. By then, the parameters are on their final device.
+        """
         differ = self._engine.cuts_differ()
         key = differ, self.buffers.uses_bucket_flag and not differ
         if key not in self._cut:
@@ -383,7 +420,11 @@ class Replica:
 
     @contextmanager
     def _scheduled(self, step: ScheduleStep) -> Iterator[None]:
-        """Wrap one `step` call of a pipeline schedule, and average the gradients when the call ends."""
+        """Run around one `step` call of a pipeline schedule.
+
+        Before the call, this context manager begins the training step. After the call, it averages the
+        gradients over the replica groups.
+        """
         passes, self.pipeline = self._engine.passes, step.ranks
         if step.trains:
             self._manager.start_step()
@@ -414,7 +455,11 @@ class Replica:
     # -- a backward pass -----------------------------------------------------------------------------
 
     def _arrived(self, parameter: torch.Tensor) -> None:
-        """Handle a finished gradient; for a sharded parameter, FSDP2 has already reduced it in the group."""
+        """Note that this parameter's gradient is ready, and send any bucket that is now complete.
+
+        This is the autograd hook that is installed on each parameter. For a sharded parameter, FSDP2 has
+        already reduced the gradient within the replica group.
+        """
         passes, number, running = self._engine.passes, backward_id(), self._pass
         if self._by_wrapper and passes.is_of_another(number, parameter, self):
             return
@@ -470,9 +515,10 @@ class Replica:
         return running
 
     def _fsdp_averages(self, parameter: torch.Tensor | None = None) -> bool:
-        """Return True unless the script has turned off FSDP2's gradient sync for `parameter`.
+        """Return whether FSDP2's gradient sync is on for `parameter`.
 
-        The default is the model's first parameter.
+        Scripts turn the sync off to accumulate gradients. Without `parameter`, the model's first parameter is
+        checked. The result is always True for a model that does not use FSDP2.
         """
         if not self._model.is_sharded:
             return True
@@ -528,7 +574,10 @@ class Replica:
         self._owes_in = self._expects_in = 0
 
     def _unused_by_all(self) -> list[torch.Tensor]:
-        """Return the parameters for which no replica has a gradient, or nothing if the step has failed."""
+        """Return the parameters that received no gradient on any replica.
+
+        Finding them takes one all-reduce. If the step has failed, the list is empty.
+        """
         trained = list(self._names)
         used = torch.tensor(
             [p.grad is not None for p in trained], dtype=torch.int32, device=trained[0].device

@@ -20,7 +20,10 @@ class Rollback:
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._values = [(p, p.detach().clone()) for p in parameters_of(optimizer)]
         self._dicts: list[tuple[dict[Any, Any], dict[Any, Any]]] = []
-        """Pairs of a dict that the optimizer uses and a copy of that dict from before the step."""
+        """Backups of the optimizer's `state` and of each parameter group, as (live dict, copy) pairs.
+
+        `restore` refills each live dict from its copy.
+        """
         for part in (optimizer, *nested_optimizers(optimizer).values()):
             self._dicts.append((part.state, _copy(part.state)))
             for group in part.param_groups:
@@ -37,7 +40,10 @@ class Rollback:
 
 
 def _copy(value: Any) -> Any:
-    """Copy nested containers and their tensors, but not the keys, which may be parameters."""
+    """Return a deep copy of `value` in which dict keys remain the same objects.
+
+    An optimizer's state uses parameters as keys. A copied key would no longer match the model's parameter.
+    """
     if isinstance(value, torch.Tensor):
         return value.detach().clone()
     if isinstance(value, dict):

@@ -22,9 +22,10 @@ def sparse_parameters(module: nn.Module) -> set[torch.Tensor]:
 def _agree_on_rows(
     manager: Manager, parameters: Sequence[torch.Tensor], grads: Sequence[torch.Tensor | None]
 ) -> list[torch.Tensor | None] | None:
-    """Return the rows of each parameter that any replica has used, or None if the step has failed.
+    """Find out which rows of each parameter have a gradient on at least one replica.
 
-    A parameter's entry is None if any replica has a dense gradient for it, as with tied weights.
+    The result has one tensor of row indices per parameter. An entry is None if some replica has a dense
+    gradient for that parameter, as with tied weights. If the step has failed, the whole result is None.
     """
     sizes = [len(parameter) + 1 for parameter in parameters]
     used = torch.zeros(sum(sizes), dtype=torch.int32, device=parameters[0].device)
@@ -47,7 +48,10 @@ def _sparse_like(parameter: torch.Tensor, rows: torch.Tensor, values: torch.Tens
 
 @torch.no_grad()
 def average_sparse(manager: Manager, parameters: Sequence[torch.Tensor]) -> None:
-    """Replace the gradients with their averages; if the step fails, leave all of them unchanged (H3)."""
+    """Average sparse gradients over the replicas, and store the results in `.grad`.
+
+    If the step fails, all gradients stay unchanged (invariant H3).
+    """
     grads = [p.grad.coalesce() if p.grad is not None and p.grad.is_sparse else p.grad for p in parameters]
     all_rows = _agree_on_rows(manager, parameters, grads)
     if all_rows is None:
@@ -81,7 +85,7 @@ def restore_sparse(
 
 
 def _values(parameter: torch.Tensor, grad: torch.Tensor | None, rows: torch.Tensor | None) -> torch.Tensor:
-    """Return a dense copy of these rows of a gradient; None stands for all rows."""
+    """Return the given `rows` of a gradient as a new dense tensor. If `rows` is None, return all rows."""
     values = parameter.new_zeros((len(parameter if rows is None else rows), *parameter.shape[1:]))
     if grad is None:
         return values

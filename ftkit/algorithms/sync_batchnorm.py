@@ -20,13 +20,20 @@ from ftkit.manager import Manager, engine_of
 
 
 class SyncBatchNorms:
-    """The replacements for the `forward` methods of one model's SyncBatchNorm layers."""
+    """Makes the SyncBatchNorm layers of one model compute their statistics across all replicas.
+
+    It does so by replacing the `forward` method of each layer.
+    """
 
     def __init__(self, manager: Manager) -> None:
         self._manager, self._engine = manager, engine_of(manager)
         self.layers: list[nn.SyncBatchNorm] = []
         self._surplus_in = 0
-        """The step in which this replica noticed that it has more micro-batches than some other replica."""
+        """The last training step in which this replica had more micro-batches than some other replica.
+
+        The extra micro-batches have no counterpart on that replica. They are normalized with local
+        statistics.
+        """
 
     def install(self, module: nn.Module) -> None:
         """Replace `forward` in each SyncBatchNorm layer of `module` that uses the default process group."""
@@ -92,9 +99,11 @@ class SyncBatchNorms:
         return moments
 
     def _sum_gradients(self, grad: torch.Tensor) -> torch.Tensor:
-        """Return the weighted sum of `grad` over the replicas, divided by this replica's weight.
+        """Combine the replicas' gradients of the batch statistics, in the backward pass.
 
-        The division is needed because averaging the parameters' gradients applies that weight again.
+        Each replica has a weight in the gradient average. This method computes the weighted sum of `grad` and
+        divides it by this replica's weight. The division cancels out later, when averaging the parameters'
+        gradients applies the weight again.
         """
         share = self._engine.share()
         total = grad * share
@@ -155,9 +164,11 @@ def _sum_in_group(own: torch.Tensor) -> torch.Tensor:
 
 
 def _moments(x: torch.Tensor) -> torch.Tensor:
-    """Return each channel's sum and sum of squares, followed by the count, in float64.
+    """Return the numbers from which a batch's mean and variance can be computed, as one float64 vector.
 
-    The values are centered first, so that a large mean does not cancel the variance in float32.
+    The vector holds the sum of each channel, then the sum of squares of each channel, then the number of
+    values per channel. The input is centered before it is squared. Otherwise float32 would lose a small
+    variance next to a large mean.
     """
     dims, count = [0, *range(2, x.dim())], x.numel() // x.shape[1]
     center = x.detach().sum(dims, keepdim=True) / max(count, 1)
@@ -169,7 +180,10 @@ def _moments(x: torch.Tensor) -> torch.Tensor:
 
 @torch.no_grad()
 def _track(layer: nn.SyncBatchNorm, mean: torch.Tensor, variance: torch.Tensor) -> None:
-    """Update the running statistics; without a momentum they are a cumulative average."""
+    """Update the layer's `running_mean` and `running_var` with the statistics of one batch.
+
+    If the layer's `momentum` is None, all batches so far count equally.
+    """
     factor = layer.momentum or 0.0
     if layer.num_batches_tracked is not None:
         layer.num_batches_tracked.add_(1)

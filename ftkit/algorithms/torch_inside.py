@@ -80,7 +80,10 @@ _torch: Any = torch
 _watch_uncompiled: Callable[[object, Callable[[], None], Callable[[], None]], bool] = _torch._disable_dynamo(
     watch_backward
 )
-"""The variant that `torch.compile` does not trace. It is too slow to use in eager mode."""
+"""A version of `watch_backward` that `torch.compile` calls without tracing.
+
+The wrapper adds overhead, so eager code does not use it.
+"""
 
 
 def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
@@ -103,7 +106,10 @@ def accumulates_all_gradients() -> bool:
 
 
 def versions(tensors: Iterable[torch.Tensor]) -> list[int]:
-    """Return the tensors' version counters, which count in-place operations except those on `.data`."""
+    """Return the version counter of each tensor.
+
+    torch increments the counter on every in-place operation. A write through `.data` is not counted.
+    """
     return [tensor._version for tensor in tensors]
 
 
@@ -113,7 +119,10 @@ def buffers_of(module: torch.nn.Module) -> dict[str, torch.Tensor | None]:
 
 
 def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:
-    """Return the live dicts that hold the parameters and submodules of a module and its descendants."""
+    """Return the internal `_parameters` and `_modules` dicts of a module and of all its submodules.
+
+    The dicts are not copies, so they reflect later changes to the model.
+    """
     return [table for part in module.modules() for table in (part._parameters, part._modules)]
 
 
@@ -201,7 +210,10 @@ class ShardGroup:
     def __init__(self, group: Any, place: int) -> None:
         self._group = group
         self.place = place
-        """The owning module's index in `modules()`, which determines the order of the gradients."""
+        """The position, in `model.modules()`, of the module that owns these parameters.
+
+        The position is used to predict the order in which the backward pass produces gradients.
+        """
         self.parameters: set[torch.Tensor] = {shard.sharded_param for shard in group.fsdp_params}
 
     @property
@@ -244,9 +256,15 @@ class ScheduleStep:
         self.ranks: dist.ProcessGroup | None = stages[0].group or dist.group.WORLD
         """The process group over which the stages are spread."""
         self.trains = bool(schedule._has_backward)
-        """Whether the step computes gradients; False without a loss, and in the schedule's `eval`."""
+        """Whether this call runs backward passes.
+
+        It does not if the schedule has no loss function, or if the call comes from the schedule's `eval`.
+        """
         self.is_last = bool(options.get("finalize_gradients", True))
-        """Whether FSDP2 reduces the gradients in this call. Since torch 2.15, a script can defer that."""
+        """Whether FSDP2 reduces the gradients in this call.
+
+        Since torch 2.15, a script can postpone the reduction by passing `finalize_gradients=False`.
+        """
         self.scales = self.is_last and schedule.scale_grads and schedule._n_microbatches > 1
         """Whether the step ends by dividing `.grad` by the number of micro-batches."""
 

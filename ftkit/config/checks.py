@@ -63,7 +63,10 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
 def _group_problems(
     found: Mapping[str, Any], origin: Mapping[str, str], environ: Mapping[str, str]
 ) -> list[str]:
-    """Return a message for each setting that is missing but required when a replica has several ranks."""
+    """Check the settings that a replica with several ranks needs, such as `master_addr`.
+
+    Return one error message for each setting that is missing.
+    """
     size = f"group_world_size is {found['group_world_size']}"
     problems = []
     if not origin["group_rank"]:

@@ -16,7 +16,10 @@ PREFIX = "FTKIT_"
 
 
 def cleaned(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables without quotes around values, and without padding around names and values."""
+    """Return a tidied copy of the environment variables.
+
+    Whitespace is removed around each name and value. Quotes around a value are removed too.
+    """
     padded = {trim(name): unquote(text) for name, text in environ.items() if trim(name) != name}
     return padded | {name: unquote(text) for name, text in environ.items() if trim(name) == name}
 

@@ -28,7 +28,10 @@ from ftkit.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 LAUNCH_NEWS = "FTKIT_LAUNCH_NEWS"
-"""The environment variable that names the pipe on which replicas report their status to `ftkit launch`."""
+"""The environment variable that holds the path of a pipe to `ftkit launch`.
+
+Replicas write status reports to that pipe.
+"""
 REPLICA_INDEX = "FTKIT_REPLICA_INDEX"
 """The variable in which `ftkit launch` gives each replica group its index, for use by the script."""
 DEBUG = "FTKIT_DEBUG"
@@ -61,10 +64,10 @@ class Field:
 def _setting(
     help: str, read: Reader, default: object = None, *, shown: str = "", also: str = "", secret: bool = False
 ) -> Any:
-    """Declare a setting as a dataclass field.
+    """Declare one setting, as a field of the `Settings` dataclass.
 
-    A `default` of None means that the setting is either unset by default or computed from other settings.
-    `shown` is the text that describes the default in the help.
+    `read` is the function that parses the value. Pass None as `default` for a setting that is unset by
+    default or is computed from other settings. `shown` describes the default in the help text.
     """
     text = shown or ("none" if default is None else values.write(default))
     kept = {"help": help, "read": read, "default": default, "default_text": text, "secret": secret}
@@ -298,7 +301,10 @@ class Settings(DeprecatedSettingsNames):
         return type(self).resolve({}, **{**kept, **changes})
 
     def policy(self) -> Policy:
-        """Return the replica counts and timeouts that the quorum logic in `ftkit.core` needs."""
+        """Return the settings that decide which replicas train together, as a `Policy`.
+
+        These are replica counts and timeouts. The quorum logic in `ftkit.core` takes them in this form.
+        """
         return Policy(
             min_replicas=self.min_replicas,
             max_replicas=self.max_replicas,
@@ -323,7 +329,7 @@ class Settings(DeprecatedSettingsNames):
 
     @property
     def embedded(self) -> bool:
-        """Whether the user has asked for an embedded etcd."""
+        """Whether `etcd` is set to `embedded`, which asks ftkit to start an etcd server on this host."""
         return self.etcd == (values.EMBEDDED,)
 
     @property
@@ -349,9 +355,10 @@ FIELDS: tuple[Field, ...] = tuple(Field(name=f.name, **f.metadata) for f in data
 def add_arguments(
     parser: argparse.ArgumentParser, fields: Iterable[str], *, title: str = "", about: str | None = None
 ) -> None:
-    """Add the flags of some settings to a parser. A flag that is not given is None in the namespace.
+    """Add a command-line flag to `parser` for each setting that is named in `fields`.
 
-    With a `title`, the flags form their own group in the help text.
+    If the user omits a flag, its parsed value is None. Pass `title` to list the flags under their own heading
+    in the help text.
     """
     target = parser.add_argument_group(title, about) if title else parser
     known = {field.name: field for field in FIELDS}
@@ -382,7 +389,11 @@ def restart_count() -> int:
 
 
 def own_run(run_id: str | None) -> Run:
-    """Return the run that this process belongs to, according to its launcher."""
+    """Return the identity of the training run that this process is part of.
+
+    A run is one execution of a job, from launch to completion. An explicit `run_id` takes precedence.
+    Otherwise the identity comes from the environment variables of `ftkit launch`, Slurm or torchrun.
+    """
     return run_of(cleaned(os.environ), run_id)
 
 
@@ -406,14 +417,18 @@ def launch_news() -> tuple[str, str]:
 
 
 def lightning_seed() -> int:
-    """Return the seed given to Lightning's `seed_everything`, which also seeds its samplers, or 0."""
+    """Return the seed that the script passed to Lightning's `seed_everything`, or 0 if there is none.
+
+    Lightning also uses this seed for its samplers.
+    """
     return int(os.environ.get("PL_GLOBAL_SEED", "0"))
 
 
 def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, str]) -> tuple[object, str]:
-    """Return the unparsed value of a setting, and the name of the argument or variable that gave it.
+    """Find the value that the user gave for a setting, without parsing it.
 
-    An empty variable counts as not set. If the setting is not given at all, return (None, "").
+    Return the value and its source. The source is the name of a keyword argument or of an environment
+    variable. An empty variable counts as not set. If the user gave no value, return (None, "").
     """
     given = explicit.get(field.name)
     if given is not None:
@@ -427,7 +442,11 @@ def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, 
 
 
 def _derive(found: dict[str, Any]) -> None:
-    """Fill in the settings that are derived from others. Explicit values are kept."""
+    """Fill in the defaults that depend on other settings, by modifying `found`.
+
+    For example, `heal_timeout` defaults to ten times `timeout`. Such a default never replaces a value that
+    the user gave.
+    """
 
     def unset(name: str, value: object) -> None:
         if found[name] is None:
@@ -468,7 +487,11 @@ def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
 
 
 def argument(read: Reader, *, secret: bool = False) -> Reader:
-    """Return an argparse converter that reports why a value is invalid."""
+    """Wrap the parser `read` for use as the `type` of an argparse flag.
+
+    For an invalid value, argparse then shows the parser's own explanation. With `secret`, the value itself is
+    left out of the message.
+    """
 
     def convert(text: object) -> object:
         if isinstance(text, str) and not secret:

@@ -80,7 +80,10 @@ def read_text(raw: object) -> str:
 
 
 def read_secret(raw: object) -> str:
-    """Read a secret that is valid in an HTTP header: printable ASCII without leading or trailing spaces."""
+    """Parse a secret, such as a token, that will be sent in an HTTP header.
+
+    The secret must be printable ASCII. It must not begin or end with a space.
+    """
     text = read_text(raw)
     if not text.isascii() or text != text.strip():
         raise ValueError("must be printable ASCII without leading or trailing spaces")
@@ -88,7 +91,10 @@ def read_secret(raw: object) -> str:
 
 
 def read_name(raw: object) -> str:
-    """Read a name that can be part of an etcd key: it has no slash or whitespace, and a limited length."""
+    """Parse a name that will become part of an etcd key.
+
+    The name must not contain a slash or whitespace. It may have at most `MAX_NAME` characters.
+    """
     text = read_text(raw)
     if "/" in text or any(c.isspace() for c in text):
         raise ValueError("must contain neither a slash nor whitespace")
@@ -167,7 +173,10 @@ def read_duration(raw: object) -> float:
 
 
 def whole_seconds(least: int) -> Reader:
-    """Return a reader of durations that are a whole number of seconds, and at least `least`."""
+    """Return a parser for a duration that must be a whole number of seconds.
+
+    The parser rejects durations that are shorter than `least` seconds.
+    """
     return lambda raw: whole(least)(read_duration(raw))
 
 
@@ -216,7 +225,10 @@ def with_scheme(endpoints: Iterable[str], *, secure: bool) -> tuple[str, ...]:
 
 
 def add_password(user: str | None, password: str | None) -> str | None:
-    """Return `user:password` if `user` has no password yet and one is given. Otherwise return `user`."""
+    """Combine a user name and a separately given password into `user:password`.
+
+    `user` is returned unchanged if it already contains a password, or if either argument is missing.
+    """
     return f"{user}:{password}" if user is not None and ":" not in user and password else user
 
 
@@ -232,7 +244,11 @@ def write(value: object) -> str:
 
 
 def without_password(text: str) -> str:
-    """Mask the user and password of a URL, with or without a scheme, and any secret in its query."""
+    """Replace the credentials in a URL with asterisks, so that the URL can be shown in a message.
+
+    This hides the user and password before the `@`. It also hides query values such as `token=...`. The URL
+    does not need a scheme.
+    """
     text = re.sub(r"(?s)\A(\w+://)?.*@", r"\1***@", text)
     return re.sub(rf"(?is)({_SECRET_WORD}\w*=).*", r"\1***", text)
 
@@ -258,10 +274,12 @@ def unknown(name: str, known: Iterable[str]) -> str:
 
 
 def own_address(endpoints: Iterable[str]) -> str:
-    """Return the default listen address: loopback if etcd is on this host, or else a network address.
+    """Return the IP address on which this process listens by default.
 
-    The network address belongs to the interface that routes to the first etcd endpoint whose name resolves.
-    The interface is found by connecting a UDP socket, which only consults the routing table and sends no
+    If etcd runs on this host, the result is 127.0.0.1. Otherwise it is the address of the network interface
+    through which this host reaches etcd. The first etcd endpoint whose name resolves is used for that.
+
+    The interface is found by connecting a UDP socket. That only consults the routing table and sends no
     packet.
     """
     hosts = [(urlsplit(text).hostname or "", urlsplit(text).port or DEFAULT_PORT) for text in endpoints]

@@ -43,7 +43,10 @@ _OPTIONS: list[tuple[str, int]] = [
 ]
 
 _ATTEMPT_S = 1.5
-"""The seconds to wait for one of several servers before the next server is tried."""
+"""The number of seconds to wait for an etcd server's response before trying the next server.
+
+The limit applies only if several servers are configured.
+"""
 
 _NONE_AT_ALL = (
     "set FTKIT_ETCD to your etcd, or let `ftkit launch` start one and print its address; "
@@ -61,15 +64,26 @@ Either the token has expired, or authentication was enabled after the client con
 """
 
 _NO_AUTH = "none"
-"""The placeholder for the token when etcd has authentication disabled."""
+"""The value that is stored instead of a login token if etcd has authentication disabled.
+
+An empty token would make the client try to log in again for every request.
+"""
 
 
 class LeaseLost(EtcdError):
-    """The lease of a request has expired or was revoked."""
+    """A request used an etcd lease that has expired or was revoked.
+
+    A lease is a timer that the client must keep renewing. When the lease ends, etcd deletes the keys that are
+    attached to it.
+    """
 
 
 class Compacted(EtcdError):
-    """The requested revision has been compacted, or does not exist yet."""
+    """etcd cannot return its data as of the requested revision.
+
+    A revision is a numbered point in etcd's history. Either etcd has already discarded that part of its
+    history (compaction), or the revision does not exist yet.
+    """
 
 
 class _StaleToken(EtcdAuthError):
@@ -130,7 +144,10 @@ class Channel:
         self._client: Any = None
         self._token = ""
         self._turn = 0
-        """The number of times that the channel has switched to the next server."""
+        """The number of times that the connection was dropped in favor of the next server.
+
+        This number, modulo the number of endpoints, selects the server to use.
+        """
         self._timeouts = 0
         """The number of consecutive requests that timed out."""
         self._closed = False
@@ -153,10 +170,11 @@ class Channel:
         idempotent: bool = True,
         timeout_s: float | None = None,
     ) -> Any:
-        """Send one request and return the response.
+        """Send one request to etcd, and return the response.
 
-        `method` selects the stub method from the client. A failed request is retried if it is `idempotent`,
-        or if it did not reach any server.
+        `method` is a function that takes the etcd3 client and returns the gRPC method to call. `idempotent`
+        says whether the request is safe to execute twice. Such a request is retried if etcd is unavailable.
+        Other requests are retried only if they never reached a server.
         """
         deadline = time.monotonic() + (self.settings.timeout_s if timeout_s is None else timeout_s)
         try:  # The first attempt skips tenacity, whose 0.3 ms matter when a death is reported within 10 ms.
@@ -204,7 +222,11 @@ class Channel:
         self._timeouts = 0
 
     def failed(self, client: Any, raw: grpc.RpcError) -> EtcdError:
-        """Translate an error, and switch to the next server if this server does not respond."""
+        """Handle a failed gRPC call, and return the ftkit exception that the caller should raise.
+
+        If the server does not respond, the connection is closed. The next request then goes to the next
+        server.
+        """
         error = translate(raw, self.where)
         if isinstance(error, Unsent) and self.where == USUAL_PLACE and not self.heard:
             error = Unsent(f"{error}; {_NONE_AT_ALL}")
@@ -222,7 +244,10 @@ class Channel:
     # -- the channel -------------------------------------------------------------------------------
 
     def client(self) -> tuple[Any, tuple[tuple[str, str], ...]]:
-        """Return the etcd3 client and the metadata that goes with each request; connect if needed."""
+        """Return the etcd3 client, and the gRPC headers to send with each request.
+
+        The headers include the login token, if there is one. This method connects and logs in if necessary.
+        """
         with self._lock:
             if self._closed:
                 raise EtcdUnavailable(f"the connection to etcd at {self.where} is closed")

@@ -18,7 +18,12 @@ from ftkit.etcd.settings import EtcdSettings as EtcdSettings
 
 
 class KV(NamedTuple):
-    """A key with its value, its revisions and its lease."""
+    """One entry that was read from etcd.
+
+    etcd numbers all writes with a counter, which is called the revision. `create_revision` is the write that
+    created the key, and `mod_revision` is the latest write to the key. `lease` is the id of the lease whose
+    expiry deletes the key, or 0.
+    """
 
     key: str
     value: bytes
@@ -28,13 +33,17 @@ class KV(NamedTuple):
 
 
 Listing = tuple[list[KV], int]
-"""The sorted keys of a range, and the revision at which they were read."""
+"""The result of reading a range of keys.
+
+The first item is the entries, sorted by key. The second is etcd's revision (its write counter) at the time of
+the read.
+"""
 
 
 class Unchanged(NamedTuple):
-    """A transaction condition that the key was last written at this revision.
+    """A condition for a transaction: nobody has written `key` since the caller read it.
 
-    Revision 0 means that the key must not exist.
+    `revision` is the `mod_revision` that the caller saw. Revision 0 means that the key must not exist.
     """
 
     key: str
@@ -136,9 +145,11 @@ class Etcd:
         return read_kv(kvs[0]).key if kvs else None
 
     def last_change(self, start: str, end: str, revision: int = 0) -> tuple[KV | None, int, int]:
-        """Return the most recently changed key in `[start, end)`, the number of keys, and the revision.
+        """Return a summary of the keys in `[start, end)`, without fetching all of them.
 
-        With `revision`, read the range as of that revision. Raises Compacted if etcd does not have it.
+        The summary is the most recently written entry, the number of keys, and etcd's revision. Pass
+        `revision` to read the keys as they were at that earlier point. Raises Compacted if etcd does not have
+        that revision.
         """
         request = rpc.RangeRequest(
             key=start.encode(),
@@ -158,9 +169,12 @@ class Etcd:
     # -- writing -----------------------------------------------------------------------------------
 
     def txn(self, conditions: Sequence[Unchanged], then: Sequence[Op]) -> TxnResult:
-        """Apply all operations atomically if all conditions hold; otherwise read the conditions' keys.
+        """Run a compare-and-swap transaction.
 
-        The transaction may have been applied even if EtcdUnavailable is raised, so read the keys again before
+        If all `conditions` hold, the operations in `then` are applied atomically. Otherwise the result
+        contains the current values of the keys in `conditions`.
+
+        The transaction may have been applied even if EtcdUnavailable is raised. Read the keys again before
         you retry.
         """
         modified = rpc.Compare.MOD
@@ -240,7 +254,11 @@ class Etcd:
 
 
 def _keep_alive_once(client: Any) -> Any:
-    """Return a call that opens a keep-alive stream for a single request."""
+    """Return a function that renews a lease once.
+
+    etcd offers renewal only as a streaming gRPC call. The function opens a stream, sends one request, reads
+    the response and closes the stream.
+    """
 
     def call(request: Any, timeout: float, metadata: Any) -> Any:
         stream = client.leasestub.LeaseKeepAlive(iter([request]), timeout=timeout, metadata=metadata)
@@ -275,7 +293,10 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
 
 
 def _alarms(channel: Channel) -> tuple[str, ...]:
-    """Return the cluster's alarms as `NOSPACE on <member>`, or nothing if the cluster has no leader."""
+    """Return the active alarms of the etcd cluster, as texts such as `NOSPACE on <member>`.
+
+    The result is empty if the request fails, for example because the cluster has no leader.
+    """
     request = rpc.AlarmRequest(action=rpc.AlarmRequest.GET, memberID=0, alarm=rpc.NONE)
     try:
         answer = channel.call(lambda c: c.maintenancestub.Alarm, request, idempotent=False, timeout_s=1.0)

@@ -46,7 +46,11 @@ def _folder() -> Path:
 
 
 def _install_messages(folder: Path) -> None:
-    """Put working `etcd3.etcdrpc.*_pb2` modules into `sys.modules`."""
+    """Build replacements for the protobuf modules of etcd3, which newer protobuf releases cannot load.
+
+    The replacements are put into `sys.modules` as `etcd3.etcdrpc.*_pb2`. A later `import etcd3` then uses
+    them instead of the original files.
+    """
     pool = descriptor_pool.DescriptorPool()
     for proto in _PROTOS:
         serialized = _serialized_descriptor(folder / f"{proto}_pb2.py")
@@ -61,9 +65,11 @@ def _install_messages(folder: Path) -> None:
 
 
 def _serialized_descriptor(path: Path) -> bytes:
-    """Read the bytes of `serialized_pb=...` from a generated file without running the file.
+    """Extract the protobuf message definitions from a Python file that protoc has generated.
 
-    protoc writes them on one line. Parsing the whole file would take a fifth of a keeper's startup time.
+    The definitions are the bytes after `serialized_pb=`, which protoc writes on one line. The file is not
+    executed, and only that line is parsed. Parsing the whole file would take a fifth of the startup time of
+    the keeper (the sidecar process that talks to etcd).
     """
     line = path.read_text(encoding="utf-8").partition("serialized_pb=")[2].partition("\n")[0]
     text = next(node.value for node in ast.walk(ast.parse(line)) if isinstance(node, ast.Constant))

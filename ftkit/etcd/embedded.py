@@ -60,14 +60,20 @@ EMBEDDED_NAME = "embedded"
 
 @dataclasses.dataclass(kw_only=True)
 class EtcdServer:
-    """One etcd process: `start`, `stop`, `kill`, `freeze`, `thaw`, `wipe`; a context manager."""
+    """Controls one etcd server process on this host. It can be used as a context manager.
+
+    Besides `start` and `stop`, it has methods that simulate failures: `kill`, `freeze`, `thaw` and `wipe`.
+    """
 
     data_dir: Path
     name: str = EMBEDDED_NAME
     client_port: int = 0
     peer_port: int = 0
     peers: tuple[str, ...] = ()
-    """`name=http://127.0.0.1:port` for each member of the cluster; empty for a single server."""
+    """The servers of the etcd cluster, each written as `name=http://127.0.0.1:port`.
+
+    The tuple is empty if this server runs alone.
+    """
     extra: tuple[str, ...] = ()
     """Additional command line arguments, such as `--auth-token-ttl=2`; `--cert-file=…` enables TLS."""
     durable: bool = False
@@ -317,7 +323,11 @@ class Embedded:
             return None
 
     def _is_alive(self, known: _Address) -> bool:
-        """Return whether the pid still belongs to this directory's etcd, since pids are reused."""
+        """Return whether the recorded etcd process is still running.
+
+        The system may have given the pid to another process. The process's command line must therefore name
+        this data directory.
+        """
         try:
             command = Path(f"/proc/{known.pid}/cmdline").read_bytes()
         except OSError:
@@ -357,11 +367,18 @@ class _Address(msgspec.Struct, frozen=True):
 
 
 _left_running: list[subprocess.Popen[bytes]] = []
-"""Servers that another process may stop. Keeping a reference avoids Python's ResourceWarning."""
+"""The etcd server processes that this process has started and that another process may stop.
+
+Python emits a ResourceWarning when the `Popen` object of a running process is garbage collected. This list
+keeps those objects alive.
+"""
 
 
 def _ask(port: int, path: str) -> str:
-    """Return the body of an HTTP GET; gRPC would leave threads in a process that is about to fork."""
+    """Send an HTTP GET to a local etcd server, and return the response body, or "" on failure.
+
+    gRPC is avoided here because it starts background threads, and this process is about to fork.
+    """
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=1.0)
     try:
         connection.request("GET", path)

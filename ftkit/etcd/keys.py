@@ -14,9 +14,10 @@ logger = logging.getLogger(__name__)
 
 TIMELINE_KEPT = 1000
 TIMELINE_BYTES = 64 * 1024 * 1024
-"""The number of bytes that the history of quorums may take in etcd, whose default quota is 2 GB.
+"""The space in etcd, in bytes, for the history of which replicas trained together.
 
-Fewer quorums are kept if the quorums are large.
+The history has one record per quorum. If the records are large, fewer of them are kept. By default, etcd can
+store 2 GB in total.
 """
 _FEWEST_KEPT = 10
 
@@ -29,7 +30,10 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     """The time of publication, in seconds since 1970."""
     epoch: int = 0
-    """The quorum id of the last committed step. Together with `step` it is the version of the state."""
+    """The id of the quorum (the set of replicas) that committed the last step.
+
+    This is not a training epoch. `epoch` and `step` together identify the version of the training state.
+    """
     step: int = 0
     committed: int = 0
     """The number of steps that this replica has committed since it last started."""
@@ -52,13 +56,16 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     behind: str = ""
     """The ranks of this replica group that its other ranks are waiting for."""
     drifted: int = 0
-    """The number of times that this replica has healed because its state had diverged."""
+    """How often this replica's state was found to have diverged, and was replaced with a peer's state."""
     drifted_at: int = 0
     """The last step at which this replica's state had diverged."""
     section: str = ""
     """The name of the `Manager.section` that the script is in."""
     stalled_s: float = 0.0
-    """The seconds since the last committed step, if they exceed `timeout`; otherwise 0."""
+    """How long this replica has gone without committing a step, in seconds.
+
+    The value stays 0 until that time exceeds the `timeout` setting.
+    """
     hang: str = ""
     """A description of the hang for which this replica is excluded from the job."""
 
@@ -74,7 +81,10 @@ KINDS: dict[str, type] = {
     "finished": Finished,
     "stats": Stats,
 }
-"""The type of the values in each section of a job's keys."""
+"""The class into which a value from etcd is decoded, by the first part of its key.
+
+For example, the job's key `stats/<replica_id>` holds a `Stats`.
+"""
 _DECODERS: dict[str, msgspec.json.Decoder[Any]] = {
     section: msgspec.json.Decoder(kind) for section, kind in KINDS.items()
 }
@@ -111,11 +121,14 @@ class JobKeys:
         return self.tickets + replica_id
 
     def departed_of(self, replica_id: str) -> str:
-        """Return the key that proves that a member has died or left."""
+        """Return the etcd key whose value records that this replica has died or left the job."""
         return self.departed + replica_id
 
     def control_of(self, what: str, replica_id: str) -> str:
-        """Return the key of an operator's request."""
+        """Return the etcd key under which an operator stores a command for one replica.
+
+        `what` is the kind of command.
+        """
         return f"{self.control}{what}/{replica_id}"
 
     def stats_of(self, replica_id: str) -> str:
@@ -123,11 +136,18 @@ class JobKeys:
         return self.stats + replica_id
 
     def timeline_of(self, quorum_id: int) -> str:
-        """Return the key of a past quorum; the id is padded so that the keys sort numerically."""
+        """Return the etcd key under which a past quorum is stored in the job's history.
+
+        The id is padded with zeros, so that alphabetical order equals numerical order.
+        """
         return f"{self.timeline}{quorum_id:010d}"
 
     def locate(self, key: str) -> tuple[Section, str] | None:
-        """Return a key's section and its name in that section, or None if keepers do not watch the key."""
+        """Split one of the job's etcd keys into its kind and its name.
+
+        For example, `members/a` under the job's prefix gives `("members", "a")`. Return None for keys that
+        the keeper (the sidecar process that talks to etcd) does not watch, such as metrics.
+        """
         rest = key.removeprefix(self.prefix)
         if rest in ("epoch", "abort", "finished"):
             return rest, ""  # type: ignore[return-value]

@@ -18,10 +18,13 @@ logger = logging.getLogger(__name__)
 
 
 class LeaseKeeper:
-    """Holds one lease and renews it at least every `period_s` seconds; `id` is 0 while there is no lease.
+    """Obtains an etcd lease and keeps renewing it in a background thread.
 
-    The lease thread calls `on_new` after each grant, and `on_error` when etcd fails to renew or grant the
-    lease.
+    etcd deletes the keys that are attached to a lease when the renewals stop. The thread renews the lease at
+    least every `period_s` seconds. `id` is the id of the lease, or 0 while there is none.
+
+    The thread calls `on_new` each time it obtains a new lease. It calls `on_error` when it cannot obtain or
+    renew the lease.
     """
 
     def __init__(
@@ -34,7 +37,10 @@ class LeaseKeeper:
     ) -> None:
         self.id = 0
         self.heard = 0.0
-        """The monotonic time at which the last successful grant or renewal was sent, or 0 before that."""
+        """When the last successful request to obtain or renew the lease was sent.
+
+        The value comes from `time.monotonic()`. It is 0 until a request has succeeded.
+        """
         self._etcd = etcd
         self._ttl_s = ttl_s
         self._period_s = min(period_s, ttl_s / 3)

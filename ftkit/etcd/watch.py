@@ -26,9 +26,10 @@ logger = logging.getLogger(__name__)
 
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 2.0
 _SHORT_LIFE_S = 0.5
-"""The seconds within which a failure of a new gRPC watch stream increases the retry delay.
+"""A watch connection that fails within this many seconds counts as a failed attempt to connect.
 
-The delay does not increase if the stream has delivered an event.
+Each failed attempt doubles the delay before the next attempt. A connection that has delivered a change does
+not count as failed.
 """
 
 
@@ -67,12 +68,17 @@ _TELLS_S = 0.2
 
 
 class Watch:
-    """A watch that calls back from its own thread until `close` is called; also a context manager.
+    """Reports the changes to a range of etcd keys, by calling callbacks from a background thread.
 
-    `on_listing(kvs, revision)` delivers the whole range, at the start and again after a gap.
-    `on_events(events, revision)` delivers the changes since then. `on_response()` is called for every message
-    from etcd. `on_error(error)` is called for every failure, after which the watch retries. If a callback
-    raises, the watch passes the exception to `on_error` and stops.
+    The watch runs until `close` is called. It can be used as a context manager.
+
+    - `on_listing(kvs, revision)` receives all keys in the range. It is called at the start, and again
+      whenever changes may have been missed.
+    - `on_events(events, revision)` receives the changes that follow.
+    - `on_response()` is called for every message from etcd.
+    - `on_error(error)` is called for every failure. The watch then retries.
+
+    If a callback raises an exception, the watch passes the exception to `on_error` and stops.
     """
 
     def __init__(
@@ -97,9 +103,16 @@ class Watch:
         self._on_response = on_response
         self._on_error = on_error
         self._num_asked = self._num_refreshed = 0
-        """The number of `refresh` calls, and the number of them that have completed."""
+        """Counters of the `refresh` calls that were made and of those that were completed.
+
+        `is_fresh` is true when the two counters are equal.
+        """
         self._known: dict[str, tuple[int, bytes]] = {}
-        """The mod revision and value of each key, by which a wiped or restored etcd is detected."""
+        """A local copy of the watched keys, each with the revision of its last write and its value.
+
+        After reconnecting, the watch compares this copy with etcd. A mismatch reveals that etcd was wiped or
+        restored from a backup.
+        """
         self._listed = False
         self._closed = threading.Event()
         self._telling = threading.RLock()
@@ -171,7 +184,11 @@ class Watch:
                 return
 
     def _session(self) -> None:
-        """Catch up with etcd, then deliver changes until the stream fails."""
+        """Run one connection of the watch, until the connection fails.
+
+        First, all keys are read again if the local copy is missing or does not match etcd. After that,
+        changes are passed to the callbacks as they arrive.
+        """
         asked = self._num_asked
         if not (self._listed and self._is_known(now=not self.is_fresh)):
             self._list()
@@ -213,7 +230,10 @@ class Watch:
         return True
 
     def _follow(self) -> None:
-        """Open a stream after the last revision seen, and deliver its changes until it fails."""
+        """Ask etcd for all changes after `self.revision`, and pass them to the callback as they arrive.
+
+        This blocks until the gRPC stream fails or is cancelled.
+        """
         client, metadata = self.etcd.channel.client()
         create = rpc.WatchCreateRequest(
             key=self.start.encode(),
