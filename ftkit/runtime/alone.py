@@ -17,7 +17,10 @@ from ftkit.keeper.client import KeeperAddress, KeeperClient
 
 
 class LoneKeeper(KeeperClient):
-    """A keeper client that replies synchronously, as a keeper without any other replicas would."""
+    """A stand-in for the connection to the sidecar process, for training without other replicas.
+
+    It answers each request at once, inside the training process.
+    """
 
     def start(self) -> None:
         """Do nothing, because there is no process to start."""
@@ -37,7 +40,11 @@ class LoneKeeper(KeeperClient):
         return 1
 
     def send(self, message: msg.ToKeeper) -> None:
-        """Answer a join request with a quorum of this group alone, and confirm a request to leave."""
+        """Answer a message as the sidecar process would.
+
+        A request to join gets a member list (quorum) with only this replica group. A request to leave is
+        confirmed.
+        """
         if isinstance(message, ev.Want):
             number = max(message.version.epoch, message.left, message.offered or 0) + 1
             if number > 1 and not message.left:  # resumed from a checkpoint, possibly not for the first time

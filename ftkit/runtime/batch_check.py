@@ -19,13 +19,13 @@ from torch.utils.hooks import RemovableHandle
 logger = logging.getLogger(__name__)
 
 SLOTS = 8
-"""How many batch hashes are sent with a commit vote.
+"""The length of the list of batch hashes that the replicas exchange at the end of a step.
 
-If there are more replicas than that, several replicas share one slot of the list.
+Each replica writes its hash to one slot. In a larger job, several replicas share a slot.
 """
 
 _STEPS = 4
-"""How many steps of each quorum are checked."""
+"""How many steps are checked each time the set of replicas changes."""
 _REMEMBERED = 256
 """The maximum number of batch hashes that are remembered. The job's earliest hashes are the ones kept."""
 _SAMPLE = 1 << 18
@@ -46,13 +46,22 @@ _REPEATED = (
 
 
 class BatchCheck:
-    """The hashes of this rank's first batches, and those that the other replicas have reported."""
+    """Detects replicas that train on the same batches, or that repeat old batches after a restart.
+
+    It hashes the model's inputs for a few steps, and compares the hashes with those of the other replicas.
+    """
 
     def __init__(self) -> None:
         self.seen: list[int] = []
-        """The hashes of the batches that the job has checked; a joining replica receives them."""
+        """The hashes of the batches that were checked so far, on any replica.
+
+        A replica that joins receives this list. It can then notice that it repeats old data.
+        """
         self._before: set[int] = set()
-        """The hashes that the job had seen before this process made its first step."""
+        """The hashes of batches that the job trained on before this process started training.
+
+        A match suggests that the script has restarted its data from the beginning.
+        """
         self._has_stepped = False
         self._handles: list[RemovableHandle] = []
         self._steps_left = 0
@@ -61,7 +70,7 @@ class BatchCheck:
         self._identical, self._repeated = _Evidence(_IDENTICAL), _Evidence(_REPEATED)
 
     def load(self, seen: Iterable[int]) -> None:
-        """Take over the hashes that the job has seen."""
+        """Store the list of batch hashes that another replica has sent to this one."""
         self.seen = list(seen)
         if not self._has_stepped:
             self._before = set(self.seen)
@@ -125,10 +134,10 @@ class BatchCheck:
 
 
 class _Evidence:
-    """A warning that is logged once, when enough batch hashes have matched.
+    """Collects matches between batch hashes, and logs a warning once if they are convincing.
 
-    At least two distinct batches must match, and no batch may differ. A single matching hash proves nothing,
-    because the only inputs of a model may be constants.
+    At least two distinct batches must match. One batch that does not match prevents the warning. A single
+    match proves nothing, because the only inputs of a model may be constants.
     """
 
     def __init__(self, message: str) -> None:

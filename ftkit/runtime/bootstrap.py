@@ -34,11 +34,18 @@ _starts = itertools.count()
 """The number of managers that this process has created."""
 
 _trainings: Counter[tuple[str, str]] = Counter()
-"""The number of training runs that this process has completed, by job name and replica id."""
+"""How many training runs this process has completed. The key is (job name, replica id).
+
+A script may train several times in a row, each time with a new `Manager`. The count tells the runs apart.
+"""
 
 
 class Bootstrap:
-    """The setup that a rank performs once, before its first quorum."""
+    """Connects a newly started process to the job.
+
+    It starts the sidecar process that talks to etcd, and registers the replica group. This happens once,
+    before the first step.
+    """
 
     def __init__(
         self,
@@ -63,7 +70,11 @@ class Bootstrap:
         self._number = next(_starts)
         self._training = _trainings[settings.job, settings.replica_id]
         self.may_be_left_out = False
-        """Whether the script can skip this training run if its peers have begun a later run."""
+        """Whether the script is able to skip this training run.
+
+        A script may train several times in a row. After a restart, the other replicas may already be in a
+        later run.
+        """
         self._layout: tuple[str, ...] = ()
         self._planned_replicas = 0
         kind = LoneKeeper if settings.alone else KeeperClient
@@ -92,7 +103,11 @@ class Bootstrap:
             self._address = self._share(self.keeper.address() if settings.group_rank == 0 else None)
 
     def _share(self, address: KeeperAddress | None) -> KeeperAddress:
-        """Share the addresses of the keeper and the store with the group's ranks, via torchrun's store."""
+        """Pass two addresses from rank 0 to the group's other ranks, through torchrun's store.
+
+        One address is that of the sidecar process (the keeper), and is returned. The other is that of the
+        rendezvous store.
+        """
         settings = self._settings
         if settings.master_addr is None or settings.master_port is None:
             raise ConfigError(
@@ -136,7 +151,11 @@ class Bootstrap:
         )
 
     def planned_replicas(self) -> int:
-        """Return the planned size of the job, which is the same on all members; the first call asks etcd."""
+        """Return the number of replicas that the job was planned for.
+
+        All replicas get the same number, so that they size epochs and schedules alike. Only the first call
+        asks etcd.
+        """
         if not self._planned_replicas:
             self._planned_replicas = size = self.keeper.ask_size(self._address or self.keeper.address())
             if self._settings.expected_replicas is not None and size != self._settings.planned_replicas:
@@ -176,7 +195,10 @@ class Bootstrap:
         return welcome
 
     def end_training(self) -> None:
-        """Record that this training run is complete, so that the next manager joins the next run."""
+        """Count this training run as complete.
+
+        If the script creates another `Manager`, that manager joins the job's next training run.
+        """
         _trainings[self._settings.job, self._settings.replica_id] = self._training + 1
 
     def close(self) -> None:

@@ -32,14 +32,20 @@ from ftkit.groups.work import in_stream_order
 logger = logging.getLogger(__name__)
 
 Launch = Callable[["Collective"], "Work | None"]
-"""Scales a tensor for averaging and starts its reduction; returns None if there are no peers."""
+"""A function that starts one all-reduce and returns its `Work` handle.
+
+For an average, the function scales the tensor first. It returns None if there are no other replicas.
+"""
 
 Gate = Callable[[Callable[[], bool]], bool]
 
 _LOOK_S = timedelta(seconds=0.02)
 
 _SAMPLE = 1024
-"""How many elements of a bucket are checked for finiteness; an infinity soon spreads to all elements."""
+"""How many elements of a gradient bucket are checked for infinity and NaN.
+
+A sample is enough, because an infinity soon spreads to all elements.
+"""
 
 _HUGE = 1e38
 """The limit above which a sum of squared gradients counts as infinite.
@@ -64,21 +70,33 @@ class Collective:
     restore: Callable[[], None] | None = None
     """Copies this replica's own gradients back into the tensor, so that they can be reduced again."""
     held: bool = False
-    """Whether this is a gradient bucket, whose result is withheld until all buckets are reduced."""
+    """Whether the tensor is a gradient bucket.
+
+    The script gets the result of a bucket only when all buckets of the backward pass are reduced.
+    """
     last: bool = False
     """Whether this is the last bucket of its backward pass."""
     divided_by: int = 1
-    """The number by which the tensor is already divided; `restore` writes undivided values."""
+    """The number by which the caller has already divided the tensor.
+
+    The averaging takes this into account. `restore` writes undivided values, so the number is 1 afterwards.
+    """
     codec: Codec | None = None
     """The quantization with which the tensor is sent, if any."""
     sent: torch.Tensor | None = None
-    """An output tensor for the values that this replica has sent, including the quantization error."""
+    """An optional output tensor for a quantized all-reduce.
+
+    It receives this replica's values as they were sent, that is, with the rounding error of the quantization.
+    """
     parts: Sequence[Part] = ()
     """See `Connections.reduce`."""
     started: bool = False
     done: bool = False
     filled: torch.cuda.Event | None = None
-    """On a CUDA device, the event after which the tensor holds the values to reduce."""
+    """A CUDA event that fires when the tensor's input values have been computed.
+
+    A delayed all-reduce starts on another CUDA stream. That stream must wait for this event.
+    """
     work: Work | None = None
     handed_out: bool = False
     """Whether the result, or the failure, has been released to the caller."""
@@ -153,20 +171,26 @@ class Collectives:
 
         `on_error` is called with the first failure, on the thread that saw the failure.
 
-        `gate` is a callback that decides whether the script may receive the averaged gradients of a backward
-        pass. `gate` receives a function that returns whether these averages are still valid. If `gate`
-        returns False, a call of `resume` or `fail` follows.
+        `gate` is called when all gradients of a backward pass are averaged. It returns whether the script may
+        use these averages. Its argument is a function that tells whether the averages are still valid. If
+        `gate` returns False, a call of `resume` or `fail` follows.
         """
         self._launch = launch
         self._on_error = on_error
         self._gate = gate
         self.opened = False
-        """Whether the `gate` callback has allowed averaged gradients to be released in this step."""
+        """Whether the ranks of this replica group have agreed to give averaged gradients to the script.
+
+        From then on, the step's all-reduces cannot be redone. The `gate` callback sets this attribute.
+        """
         self.lock = threading.RLock()
         self._calls: list[Collective] = []
         """The reductions whose results have not been released; this list keeps their tensors alive."""
         self._unproven: deque[Work] = deque()
-        """The `Work` handles whose results were returned to the caller before the GPU had finished them."""
+        """The all-reduces whose results were handed out while the GPU may still be running them.
+
+        They can still fail, so `drain` waits for them at the end of the step.
+        """
         self._generation = 0
         self._handed_out = False
         self._broken_off = False
@@ -174,13 +198,17 @@ class Collectives:
         self.moved_at = time.monotonic()
         """When a reduction was last started or finished (monotonic clock)."""
         self.finite = True
-        """Whether a sample of this step's averaged gradients is finite, even when squared.
+        """False if this step's averaged gradients contain NaN, infinity, or values whose squares overflow.
 
-        The value is the same on all replicas.
+        Only a sample of the elements is checked. All replicas get the same answer.
         """
         self.failed = False
         self.paused = False
-        """Whether new all-reduces are only queued, until it is known if the step survives a failure."""
+        """Whether new all-reduces are queued instead of started.
+
+        This is the case after a failure, until it is known whether the remaining replicas can finish the
+        step.
+        """
         self.num_begun = 0
         """How many reductions the script has asked for in this step."""
 
@@ -197,10 +225,10 @@ class Collectives:
             self.num_begun = 0
 
     def reduce(self, call: Collective) -> Collective:
-        """Start a reduction, or queue it while the members are changing.
+        """Start an all-reduce, or only queue it if the queue is paused after a failure.
 
-        The last bucket of a backward pass waits here for all buckets. The caller would wait next anyway, and
-        waiting is cheaper than a callback from another thread.
+        For the last bucket of a backward pass, this call blocks until all buckets are reduced. The caller
+        would wait next anyway. Waiting here is cheaper than a callback from another thread.
         """
         with self.lock:
             self.num_begun += 1
@@ -247,7 +275,10 @@ class Collectives:
                 self._hand_out(calls)
 
     def collect_later(self, call: Collective) -> None:
-        """Release the result when it arrives, on the backend's own thread."""
+        """Arrange for the result of `call` to be released when its all-reduce finishes.
+
+        This method does not wait. The release runs on a thread of the communication backend.
+        """
         work, generation = call.work, self._generation
         if work is None or _is_ordered(call):
             self.collect([call])
@@ -321,7 +352,11 @@ class Collectives:
                 self.paused = True
 
     def can_salvage(self) -> bool:
-        """Return True if every started reduction can be restarted from this replica's own gradients."""
+        """Return whether this step's all-reduces can be redone after another replica has died.
+
+        Each started all-reduce needs a way to restore its input. The script must not have received any result
+        yet.
+        """
         with self.lock:
             if self.failed or self._handed_out or self._broken_off:
                 return False
@@ -407,7 +442,11 @@ class Collectives:
 
 
 def _is_ordered(call: Collective) -> bool:
-    """Return True if the CUDA stream waits for the result, so that the CPU does not have to block."""
+    """Return whether the CPU can skip waiting for this all-reduce.
+
+    It can if later GPU work on the CUDA stream waits for the result anyway. The CPU always waits for gradient
+    buckets.
+    """
     return not call.held and call.work is not None and in_stream_order(call.work)
 
 

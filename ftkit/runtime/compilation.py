@@ -14,7 +14,10 @@ from ftkit.runtime.sections import section
 
 
 def mark_compilations(progress: ProgressReporter, opened: ExitStack) -> None:
-    """Register the callbacks, until `opened` is closed."""
+    """Ask `torch.compile` to report when each compilation starts and ends.
+
+    Closing `opened` removes the callbacks.
+    """
     handler = getattr(sys.modules.get("torch._dynamo"), "callback_handler", None)
     if handler is None:
         return

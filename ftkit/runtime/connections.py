@@ -33,7 +33,7 @@ from transport.state.boxes import Box
 from transport.threadpool import Task, ThreadPool
 
 _FORMS_S = 1.0
-"""The maximum number of seconds that an abort waits for a process group to stop forming."""
+"""How many seconds `abort` waits for a process group whose rendezvous is still running."""
 
 _SOURCE = re.compile(r"\[/[^\]]*\.(cc|cpp|h):\d+\] ")
 LAST_WORK_S = 5.0
@@ -44,13 +44,17 @@ class Connections:
     """All connections between one rank and its peers."""
 
     def __init__(self, settings: Settings, data: ProcessGroup, boxes: Callable[[], list[Box]] = list) -> None:
-        """Keep the process group `data` for gradients, and create a `BallotBox` for votes.
+        """Set up the connections, without contacting any other process yet.
 
-        `boxes` returns the slices of the model that this rank holds.
+        `data` is the process group for gradients. The commit votes use a separate channel, a `BallotBox`.
+        `boxes` is a function that returns the slices of the model that this rank holds.
         """
         self._boxes = boxes
         self.shares: Shares | None = None
-        """The slices that each rank holds, if the quorum's replica groups shard the model differently."""
+        """A table of which rank holds which slice of each parameter.
+
+        It is needed only if the replica groups shard the model differently. Otherwise it is None.
+        """
         self._settings = settings
         self.data = data
         self.votes = self._box(settings.collective_timeout)
@@ -61,13 +65,22 @@ class Connections:
         self._forming: Task | None = None
         self._form_error: Exception | None = None
         self._ahead: dict[int, BallotBox] = {}
-        """The vote channels of upcoming quorums, whose rendezvous runs during the current quorum."""
+        """The connections that were opened in advance for the next set of replicas (quorum), by quorum id.
+
+        They are opened in the background while training continues. They will carry the commit votes.
+        """
         self._newest_met = 0
-        """The id of the newest upcoming quorum whose members have all connected."""
+        """The id of the newest quorum for which connecting in advance has succeeded."""
         self._previous: BallotBox | None = None
-        """The previous quorum's vote channel, from which a peer may still be reading the last vote."""
+        """The connection that carried the commit votes before the set of replicas changed.
+
+        It stays open for a while, because a slower replica may still be reading the last vote.
+        """
         self._meetings: list[Task] = []
-        """The background rendezvous tasks. There can be several if one upcoming quorum replaces another."""
+        """The background tasks that connect to the next set of replicas.
+
+        There can be several, because the planned set may change while a task is still running.
+        """
         self._lock = threading.Lock()
         self._aborted: str | None = "not configured yet"
 
@@ -107,9 +120,9 @@ class Connections:
     # -- the members of a quorum -----------------------------------------------------------------------
 
     def allow_meeting(self) -> None:
-        """Clear an earlier abort, so that the next rendezvous (`meet`) can run.
+        """Reset the aborted flag, so that `meet` can connect to a new set of replicas.
 
-        An `abort` after this call cancels that rendezvous, even if the rendezvous has not started yet.
+        A later `abort` sets the flag again. That cancels `meet`, even if `meet` has not started yet.
         """
         with self._lock:
             self._aborted = None
@@ -165,13 +178,18 @@ class Connections:
 
     @property
     def speaks(self) -> bool:
-        """Whether this rank represents its replica group in operations that need one rank per group."""
+        """Whether this rank contributes its replica group's value to a collective.
+
+        Normally every rank does. If the groups shard the model differently, all their ranks share one
+        collective. Only one rank per group then contributes, so that each group counts once.
+        """
         return self.shares is None or self.shares.plane.speaks
 
     def add_up(self, word: int) -> int:
-        """Return the sum of `word` over this replica group's ranks, modulo `WRAP`.
+        """Add up the partial hashes (`word`) of the ranks in this replica group.
 
-        A sum of 0 is returned as 1. All ranks of all replica groups must call this method.
+        The sum is taken modulo `WRAP`. A sum of 0 is returned as 1. All ranks of all replica groups must call
+        this method.
         """
         assert self.shares is not None, "only groups that shard differently call this"
         plane, words = self.shares.plane, told_by_each(self.votes, word)
@@ -204,7 +222,11 @@ class Connections:
         return votes is not None and votes.configured and self._newest_met >= quorum_id
 
     def abort_ahead(self, quorum_id: int, why: str) -> None:
-        """Abort a quorum that ended before this rank entered it. Safe on any thread."""
+        """Abort the connection that was opened in advance for the quorum `quorum_id`.
+
+        That planned set of replicas has failed before this rank could switch to it. Any thread may call this
+        method.
+        """
         votes = self._ahead.get(quorum_id)
         if votes is not None:
             votes.abort(why)
@@ -218,7 +240,10 @@ class Connections:
             votes.close()
 
     def close_previous(self) -> None:
-        """Close the previous quorum's vote channel. Call this once all members are in the new quorum."""
+        """Close the connection that carried the commit votes before the set of replicas changed.
+
+        Call this only when all replicas have switched to the new connection.
+        """
         before, self._previous = self._previous, None
         if before is not None:
             before.close()
@@ -277,9 +302,10 @@ class Connections:
             raise Aborted(self._aborted)
 
     def is_missed_before(self) -> bool:
-        """Return True if a peer is waiting in the previous quorum while this rank waits in the new one.
+        """Return whether another replica still waits on the old vote connection, which this rank has left.
 
-        In that case, abort the previous vote channel to release the peer. Safe on any thread.
+        The two would wait for each other, so this method then aborts the old connection. Any thread may call
+        this method.
         """
         before = self._previous
         if before is None or not before.is_missed(1):
@@ -288,7 +314,10 @@ class Connections:
         return True
 
     def abort(self, why: str) -> None:
-        """Abort all work in flight, and return once nothing can write to a tensor. Safe on any thread."""
+        """Abort all running collectives and rendezvous.
+
+        When this method returns, no collective writes to a tensor any more. Any thread may call it.
+        """
         with self._lock:
             self._aborted = self._aborted or why
         self.votes.abort(why)

@@ -18,9 +18,10 @@ from transport.state.tensors import DistSpec, dist_spec
 
 _ELEMENTWISE = {"Adadelta", "Adagrad", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Rprop"}
 _ELEMENTWISE_IN_FLOAT32 = {"ASGD", "RMSprop", "SGD"}
-"""The optimizers whose result is independent of the sharding layout only in float32 and float64.
+"""Optimizers that give the same result for any sharding, but only in float32 and float64.
 
-In 16-bit dtypes, their vectorized code rounds differently from their scalar remainder loop.
+They process most elements with vector instructions, and the last few one by one. In 16-bit dtypes, the two
+ways round differently.
 """
 
 
@@ -39,10 +40,11 @@ def boxes_of(parameters: Sequence[torch.Tensor]) -> list[Box]:
 
 
 def cut_of(parameters: Sequence[torch.Tensor], *, alone: bool) -> str:
-    """Return a hash of this rank's shards, or an empty string if all groups must use the same layout.
+    """Return a hash that identifies how this rank's parameters are sharded.
 
-    `alone` says that the replica group has only one rank. In a larger group, the result is empty if any
-    parameter is not a DTensor, because such a parameter may differ between the ranks.
+    An empty string means that all replica groups must use the same sharding. `alone` says that this group has
+    only one rank. In a larger group, any parameter that is not a DTensor makes the result empty. Such a
+    parameter may differ between the ranks.
     """
     dists = [_dist(parameter) for parameter in parameters]
     if any((not alone) if dist is None else dist.offset is None for dist in dists):

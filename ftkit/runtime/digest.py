@@ -15,15 +15,18 @@ import torch
 from ftkit.core.drift import digest_of
 
 _SMALL = 1 << 16
-"""Tensors below this many bytes are concatenated and summed together; each sum costs some microseconds."""
+"""The size in bytes below which tensors are concatenated before they are summed.
+
+Each sum costs some microseconds, so one large sum is faster than many small ones.
+"""
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 """The integer type for each element size. Elements of other sizes are summed byte by byte."""
 
 _HALVES = {**_INTEGERS, 8: torch.int32}
-"""The integer type as which `total` reads the elements of each size.
+"""Maps an element size in bytes to the integer dtype that `total` reads the memory as.
 
-The types are at most 32 bits wide, so that no bit is lost in a sum modulo `WRAP`.
+An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be lost in the sum modulo `WRAP`.
 """
 
 WRAP = 1 << 62
@@ -35,7 +38,11 @@ def digest(
     optimizers: Iterable[torch.optim.Optimizer],
     exempt: Container[torch.Tensor] = frozenset(),
 ) -> int:
-    """Hash the parameters that are not `exempt`, and their optimizer state; missing state counts as zeros."""
+    """Return a hash of the parameters and their optimizer state.
+
+    Parameters in `exempt` are left out, and so is their state. Missing optimizer state has the same hash as a
+    state of zeros.
+    """
     # Parameters and state are summed separately, or opposite bit flips in the two would cancel out.
     small: dict[tuple[torch.device, torch.dtype, bool], list[torch.Tensor]] = defaultdict(list)
     sums: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
@@ -55,7 +62,11 @@ def digest(
 
 
 def checksum(tensors: Iterable[torch.Tensor]) -> int:
-    """Hash each tensor's sum, in order; tensors of zeros do not count."""
+    """Return one hash for a sequence of tensors.
+
+    The memory of each tensor is summed, and the sums are hashed in order. Tensors of zeros do not affect the
+    result.
+    """
     sums = (int(_sum(tensor)) for tensor in _plain(tensors))
     return digest_of(number for number in sums if number)
 
@@ -92,7 +103,11 @@ def _replicated(
     optimizers: Iterable[torch.optim.Optimizer],
     exempt: Container[torch.Tensor],
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield `(parameter, tensor)` once for each replicated tensor, in the same order on all replicas."""
+    """Yield each tensor that must be equal on all replicas, as a pair `(parameter, tensor)`.
+
+    `tensor` is the parameter itself, or a tensor of its optimizer state. The order is the same on all
+    replicas.
+    """
     seen: set[int] = set()
     stepped = [(o, p) for o in optimizers for group in o.param_groups for p in group["params"]]
     for parameter in (*parameters, *(p for _, p in stepped)):
@@ -117,7 +132,11 @@ def _tensors_in(value: object) -> Iterator[torch.Tensor]:
 
 
 def _plain(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Yield the dense local tensors behind DTensors, tensor subclasses, sparse and quantized tensors."""
+    """Unwrap special tensors, and yield the ordinary dense tensors that hold their data.
+
+    For example, a DTensor gives its local shard, and a sparse tensor gives its indices and values. Quantized
+    tensors and other subclasses are unwrapped too.
+    """
     for tensor in tensors:
         if hasattr(tensor, "__tensor_flatten__"):
             names, _ = tensor.__tensor_flatten__()

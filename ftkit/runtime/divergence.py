@@ -9,23 +9,32 @@ import torch
 from ftkit.runtime.digest import checksum, state_tensors
 
 Highest = Callable[[Sequence[int]], list[int]]
-"""Returns the element-wise maximum of a list of integers over all members."""
+"""A function that all-reduces a list of integers over the replicas, with the operation MAX."""
 
 _ABSENT = -(1 << 62)
-"""Smaller than every checksum and its negative, so it never wins a maximum."""
+"""The placeholder that an outdated replica sends instead of its checksums.
+
+It is smaller than any real value, so it does not affect an all-reduce with MAX.
+"""
 
 _MAX_VALUES = 60_000
-"""The number of integers in one exchange; a ballot holds at most 65,535."""
+"""How many integers are all-reduced at once. The connection allows at most 65,535."""
 
 _MAX_NAMES = 8
 
 
 class Divergence:
-    """Tracks which parameters may differ between replicas, and which tensors differed unexpectedly."""
+    """Finds out which tensors differ when the replicas' states do not match.
+
+    It also remembers the parameters that are allowed to differ.
+    """
 
     def __init__(self) -> None:
         self.exempt: set[torch.Tensor] = set()
-        """Parameters that are left out of the digest, together with their optimizer state."""
+        """The parameters that are allowed to differ between replicas.
+
+        The hash that the replicas compare leaves out these parameters and their optimizer state.
+        """
         self.suspects: set[torch.Tensor] = set()
         """The parameters that have differed between replicas.
 
@@ -89,7 +98,7 @@ class Divergence:
 
 
 def highest_of_many(highest: Highest, values: Sequence[int]) -> list[int]:
-    """Return the element-wise maximum over all members of a list of any length."""
+    """All-reduce a list of integers with MAX, in several pieces if it is too long for one call."""
     starts = range(0, len(values), _MAX_VALUES)
     return [number for start in starts for number in highest(values[start : start + _MAX_VALUES])]
 

@@ -62,7 +62,11 @@ _IN_BACKWARD = (
 
 
 class Engine:
-    """The state and the operations behind a `Manager`."""
+    """The implementation of `Manager`, for one rank.
+
+    It owns the connections, the registered training state and the current step. ftkit's own wrappers call it
+    directly.
+    """
 
     def __init__(
         self,
@@ -84,7 +88,10 @@ class Engine:
             Hooks(self.current_step) for _ in range(6)
         )
         self.committed = self.saves = False
-        """Whether the last step was committed, and whether this group should checkpoint that step."""
+        """`committed` says whether the replicas accepted the last step.
+
+        `saves` says whether this replica group is the one that should write a checkpoint of that step.
+        """
         self._models: list[torch.nn.Module] = []
         self._num_buckets = 0
         self._warned_of_clipping = False
@@ -93,7 +100,10 @@ class Engine:
         self.peers: Peers | None = None
         self._merged = 0
         self._streams: list[Callable[[], bool]] = []
-        """For each loader, a function that returns whether all of its samples are in committed steps."""
+        """One function for each data loader, which tells whether the loader is finished.
+
+        A loader is finished when all of its samples were used in committed steps.
+        """
         self.dealer: object = None  # In local training, it assigns samples to `DataLoader`.
         self.timeline = Timeline()
         self.replaces_device_group = False
@@ -119,7 +129,7 @@ class Engine:
 
     @property
     def quorum_id(self) -> int:
-        """The id of the current step's quorum, 0 before the first."""
+        """The number that identifies the current set of replicas (the quorum). It is 0 before joining."""
         quorum = self.step.quorums.quorum
         return 0 if quorum is None else quorum.id
 
@@ -187,12 +197,18 @@ class Engine:
             before.close()
 
     def _job_token(self) -> str:
-        """Return the job's secret, which is empty before joining and changes if etcd is wiped."""
+        """Return the secret token that the job's replicas share for state transfers.
+
+        The token is empty until this replica has joined. It changes if the data in etcd is wiped.
+        """
         welcome = self.mailbox.welcome
         return "" if welcome is None else welcome.job_token
 
     def start_step(self) -> int:
-        """Join a quorum if necessary, begin a step, and return the number of committed steps."""
+        """Begin a training step, and return the number of steps committed so far.
+
+        If the set of replicas has changed, first connect to the new set.
+        """
         self.refuse_in_local_training()
         if not self.step.started:
             self.join()
@@ -203,7 +219,10 @@ class Engine:
         return self.current_step()
 
     def join(self) -> None:
-        """Join a quorum and fetch the peers' state if necessary, without beginning a step."""
+        """Connect to the other replicas, and download their training state if this replica is behind.
+
+        This does not begin a step.
+        """
         self.refuse_in_local_training()
         self._join_job()
         self.passes.updates.close()
@@ -236,9 +255,9 @@ class Engine:
         self.objects.add(objects)
 
     def _declare_objects(self) -> None:
-        """Register the modules and optimizers in `self.objects` for the checks between replicas.
+        """Register the script's modules and optimizers, so that they are compared between replicas.
 
-        Skip those that one of ftkit's wrappers has already registered.
+        They are taken from `self.objects`. Those that an ftkit wrapper has already registered are skipped.
         """
         if self.peers is not None:  # In local training, they differ between the replicas.
             return
@@ -264,7 +283,10 @@ class Engine:
         return self.step.cuts_differ
 
     def num_contributors(self) -> int:
-        """Return the divisor for gradients: the number of replicas, or 1 for a weighted average."""
+        """Return the number by which summed gradients are divided to get their average.
+
+        Normally this is the number of replicas. It is 1 if the step uses a weighted average.
+        """
         return self.step.num_contributors()
 
     def reduce_bucket(
@@ -339,8 +361,8 @@ class Engine:
     def refuse_shared(*names: str) -> None:
         """Raise `ConfigError` if any `names` are given.
 
-        The names are state entries that must be synchronized in every step, which LocalSGD and DiLoCo cannot
-        do.
+        Each name is a piece of training state that must be kept equal on all replicas in every step. LocalSGD
+        and DiLoCo synchronize only now and then, so they cannot support such state.
         """
         if names:
             raise ConfigError(
@@ -350,7 +372,11 @@ class Engine:
             )
 
     def refuse_in_local_training(self) -> None:
-        """Raise an error if LocalSGD or DiLoCo is in use, since only their thread may communicate."""
+        """Raise an error if LocalSGD or DiLoCo is in use.
+
+        These algorithms do all communication on a background thread. The script must not start steps or
+        all-reduces itself.
+        """
         if self.peers is not None:
             raise FtkitError(
                 "the script began a manager step or reduced a tensor, but LocalSGD and DiLoCo do all "
@@ -386,7 +412,11 @@ class Engine:
         return False
 
     def give_step_up(self, why: str) -> None:
-        """Vote against a step that the script has abandoned, so that all members repeat it."""
+        """Cancel a step that the script has abandoned.
+
+        This replica votes against committing the step, so all replicas repeat it. `why` is the reason to
+        report.
+        """
         self.need_step()
         self.step.report_error(FtkitError(why))
         self.step.vote()
@@ -403,9 +433,10 @@ class Engine:
             self.commits.call()
 
     def finish_update(self) -> None:
-        """Finish the current step now, if it is only waiting for another optimizer to step.
+        """Mark the current step as finished, without waiting for further optimizers.
 
-        This is called when the script is about to read the result of the step.
+        With several optimizers, a step stays open until the last one has stepped. This method is called when
+        the script is about to read the step's result.
         """
         if self.passes.updates.is_incomplete:
             self.finish_step()
@@ -418,7 +449,10 @@ class Engine:
         return step.quorums.error or GroupError("the step is lost")
 
     def current_step(self) -> int:
-        """Return the number of committed steps, or of merged rounds in local training."""
+        """Return the number of committed steps.
+
+        With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
+        """
         return self.step.current_step if self.peers is None else self._merged
 
     def need_quorum(self) -> None:
@@ -488,9 +522,10 @@ class Engine:
         optimizer: torch.optim.Optimizer,
         create_state: Callable[[torch.optim.Optimizer], None] | None = None,
     ) -> None:
-        """Include an optimizer's parameters and state in the divergence check; `ftkit.Optimizer` calls this.
+        """Register an optimizer, so that its parameters and state are compared between replicas.
 
-        `create_state` creates the initial state of an optimizer that has none, and is called before saving.
+        `ftkit.Optimizer` calls this method. `create_state` is a function that fills in the initial state of a
+        new optimizer. It is called before an optimizer without state is saved.
         """
         self._in_optimizers.update(parameters_of(optimizer))
         self.state.declare_optimizer(optimizer, create_state)
@@ -530,11 +565,17 @@ class Engine:
         self.step.batch_check.load(state.get("batch_hashes", ()))
 
     def on_quorum(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` on all members when the first step of a quorum has begun."""
+        """Register a callback that runs on every replica after the set of replicas has changed.
+
+        It runs when the first step of the new set has begun. It is called as `fn()` or `fn(step)`.
+        """
         self._begins.add(fn)
 
     def on_give_up(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` when a step is abandoned, so that its gradients can be discarded."""
+        """Register a callback that runs when the script abandons a step.
+
+        The callback can discard that step's gradients. It is called as `fn()` or `fn(step)`.
+        """
         self._give_ups.add(fn)
 
     def shutdown(self) -> None:
@@ -549,7 +590,10 @@ class Engine:
         self.leave(ended=ended)
 
     def has_reached_end(self, error: BaseException | None) -> bool:
-        """Return whether `error` merely reports that the script tried to step after the job had finished."""
+        """Return whether `error` still counts as a normal end of training.
+
+        That is so if the script only tried to run another step after the job had finished.
+        """
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
     def exits_at_end(self) -> bool:
@@ -567,7 +611,10 @@ class Engine:
         return False
 
     def leave(self, *, ended: bool) -> None:
-        """Leave the job and close all parts; `ended` means that the script has reached its end."""
+        """Leave the job, close the connections and stop the background threads.
+
+        `ended` means that the script has reached the end of its training.
+        """
         if self.closed:
             return
         # A replica that was lost since the last step may have been responsible for recording the end.

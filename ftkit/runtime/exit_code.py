@@ -15,7 +15,10 @@ from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, ConfigError
 
 @functools.cache
 def install_exit_code() -> None:
-    """Make this process exit with `FINAL_EXIT` after an uncaught error that a restart cannot fix."""
+    """Install an exception hook that tells the launcher when a restart is pointless.
+
+    After an uncaught error such as `ConfigError`, the process exits with the code `FINAL_EXIT` instead of 1.
+    """
     report = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

@@ -44,7 +44,11 @@ logger = logging.getLogger(__name__)
 
 
 class Healer:
-    """Sends or receives one rank's state when a quorum brings its outdated replicas up to date (a heal)."""
+    """Copies the training state from up-to-date replicas to replicas that are behind.
+
+    For example, a restarted replica needs the current weights and optimizer state. This copy is called a
+    heal. Each rank has one `Healer`, which can both send and receive.
+    """
 
     def __init__(
         self,
@@ -68,18 +72,28 @@ class Healer:
         One possible cause is that LocalSGD or DiLoCo changed the tensors during the transfer.
         """
         self.settle: Callable[[Version], bool] = lambda version: False
-        """A callback that tries to bring this replica to a given state version without a download.
+        """A callback that tries to catch up without downloading the state.
 
-        The callback returns True on success.
+        It receives the version of the state to reach, and returns True on success. LocalSGD and DiLoCo use it
+        to apply an all-reduce result that this replica already has.
         """
         self._over = 0
-        """The newest quorum that is known to have ended."""
+        """The highest quorum id that was passed to `abort`.
+
+        A transfer for that quorum, or for an older one, is refused.
+        """
         self._lends = threading.Lock()
         self._lends_in = 0
-        """The id of the quorum whose members are waiting for `lend` to publish a state copy, or 0."""
+        """The id of the quorum in which `lend` may currently publish the script's state, or 0.
+
+        `lend` does nothing for another id, because no replica is waiting for that state any more.
+        """
 
     def check_transport(self) -> None:
-        """Refuse to send the live state over the gradients' process group if that group uses NCCL."""
+        """Raise `ConfigError` if the training state is set to travel over an NCCL process group.
+
+        With NCCL, the state must be sent over HTTP.
+        """
         data = self._connections.data
         if isinstance(self._transport, DistributedTransport) and not data.takes_host_tensors:
             raise ConfigError(
@@ -112,7 +126,10 @@ class Healer:
         return self._state.digest() if shares is None else self._connections.add_up(self._state.total(shares))
 
     def compare(self, rank: Rank) -> list[int]:
-        """Exchange state hashes with the other members, and return the result for `Rank.compared`."""
+        """Check whether the replicas hold the same state, by exchanging hashes.
+
+        Return the exchanged numbers. The caller passes them to `Rank.compared`, which interprets them.
+        """
         numbers = self._exchange_digests(rank)
         if len(set(numbers[::2]) - {0}) > 1 and self._connections.shares is None:
             highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
@@ -169,9 +186,10 @@ class Healer:
     def exchange(
         self, plan: Plan, records: Mapping[str, Record], rank: Rank
     ) -> tuple[Progress | None, Exception | None]:
-        """Start serving, or receive the state.
+        """Do this rank's part of a state transfer.
 
-        Return the transfer's statistics, and the error if it failed.
+        An up-to-date rank makes its state available for download. A rank that is behind downloads and loads
+        the state. Return a pair: the download's statistics or None, and the error or None.
         """
         name = f"{plan.quorum_id}.{plan.version}"
         received: tuple[object, Progress] | None = None
@@ -239,9 +257,9 @@ class Healer:
             self._transport.configure(None)
 
     def abort(self, quorum_id: int) -> None:
-        """Abort the state download of a quorum that has ended, even if the download has not started yet.
+        """Cancel the state download that belongs to the quorum `quorum_id`, because that quorum has ended.
 
-        Any thread may call this method.
+        A download that has not started yet is refused later. Any thread may call this method.
         """
         with self._lock:
             self._over = max(self._over, quorum_id)
@@ -253,7 +271,10 @@ class Healer:
 
     @contextmanager
     def lending(self, quorum_id: int) -> Iterator[None]:
-        """Allow `lend` to publish the script's state inside the `with` block. Stop serving on exit."""
+        """Mark the period in which joining replicas wait for a copy of the script's state.
+
+        `lend` publishes the copy only inside this `with` block. The copy is withdrawn when the block ends.
+        """
         self._lends_in = quorum_id
         try:
             yield
@@ -299,7 +320,10 @@ class Healer:
 
     @property
     def can_lend(self) -> bool:
-        """Whether the transport can publish a snapshot of the state, which only the HTTP transport can."""
+        """Whether the transport can offer a copy of the state for download while training continues.
+
+        Only the HTTP transport can.
+        """
         return isinstance(self._transport, HTTPTransport)
 
     def _use_group(self, quorum_id: int) -> None:

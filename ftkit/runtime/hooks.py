@@ -17,7 +17,7 @@ class Hooks:
     def __init__(self, current_step: Callable[[], int]) -> None:
         self._current_step = current_step
         self._callbacks: list[tuple[Callable[..., Any], bool]] = []
-        """Each callback, and whether it takes the step."""
+        """Pairs of a callback and a flag. The flag says whether the callback takes the step number."""
 
     def add(self, fn: Hook) -> None:
         """Register `fn`, which is passed the step number if it has a required positional parameter."""

@@ -30,31 +30,49 @@ QUIET_S = 1.5
 Heartbeats normally arrive twice a second.
 """
 OLD_S = 0.25
-"""The number of seconds after a gap in the heartbeats during which messages may be stale."""
+"""For how many seconds messages are treated as possibly outdated after this process resumes.
+
+Messages queue up while a process is suspended. The suspension shows as a gap between heartbeats.
+"""
 
 
 class Mailbox:
-    """The mailbox between the keeper's reader thread and the training thread."""
+    """Holds the latest messages from the keeper, the sidecar process that talks to etcd.
+
+    A reader thread stores the messages here. The training thread reads them or waits for them.
+    """
 
     def __init__(self) -> None:
         # The interested components set these callbacks, which run immediately on the reader thread.
         self.on_abort: Callable[[ev.AbortWork], None] = lambda message: None
         self.on_leave: Callable[[str], None] = lambda why: None
         self.on_offer: Callable[[ev.Offer], bool] = lambda offer: False
-        """A callback for each quorum that the keeper offers. If it returns True, the offer is removed."""
+        """A callback that runs when the keeper announces a new set of replicas (an offer).
+
+        It returns True if it has handled the offer. The offer is then removed from the mailbox.
+        """
         self._changed = threading.Condition()
         self.offer: ev.Offer | None = None
         self.offered = 0
-        """The id of the newest quorum that was offered to this rank, whether or not it was accepted."""
+        """The highest quorum id that the keeper has announced to this rank.
+
+        Quorums that this rank did not accept count too.
+        """
         self.welcome: msg.Welcome | None = None
         self.fatal: BaseException | None = None
         """The error with which this rank must exit."""
         self.untold_since: float | None = None
-        """The monotonic time at which `fatal` was set; None once the training thread has seen the error."""
+        """The monotonic time since which a fatal error has been waiting for the training thread.
+
+        It is None if no error is waiting. The watchdog uses it to detect a training thread that is stuck.
+        """
         self.waiting = "the keeper has not joined the job yet"
         self.leave: str | None = None
         self._suspects: dict[int, tuple[tuple[str, ...], float]] = {}
-        """For each recent quorum, the members whose etcd keys have disappeared, and since when."""
+        """The replicas that may be dead, because their etcd keys have disappeared.
+
+        Each recent quorum id maps to the names of these replicas and the time of the report.
+        """
         self.gone = False
         self._last_word = time.monotonic()
         """The time of the last response from etcd. The value survives a restart of the keeper process."""
@@ -65,7 +83,10 @@ class Mailbox:
         wait.
         """
         self._awake_since = -math.inf
-        """The time of the first heartbeat after the last gap of more than `QUIET_S` seconds."""
+        """When this process last resumed from what looked like a suspension.
+
+        That is the time of the first heartbeat after a gap of more than `QUIET_S` seconds.
+        """
 
     def deliver(self, message: msg.ToRank) -> None:
         """Store one message from the keeper, and run its callback."""
@@ -132,7 +153,11 @@ class Mailbox:
             self._changed.wait_for(until, timeout_s)
 
     def catch_up(self) -> None:
-        """If this process was suspended, wait until the keeper's queued messages have been delivered."""
+        """Wait briefly until the mailbox is up to date.
+
+        Messages from the keeper queue up while this process is suspended. Normally there is no backlog, and
+        the call returns at once.
+        """
 
         def hears_news() -> bool:
             is_heard = time.monotonic() < self._heartbeat + QUIET_S
@@ -155,9 +180,10 @@ class Mailbox:
         return self._suspects.get(quorum_id, ((), 0.0))
 
     def take_offer(self) -> tuple[ev.Offer | None, int]:
-        """Return the pending quorum offer (or None) and the highest quorum id offered so far.
+        """Remove the keeper's latest announcement of a new set of replicas (quorum), and return it.
 
-        The offer is removed from the mailbox.
+        The result is a pair. The first item is the announcement, or None. The second is the highest quorum id
+        announced so far.
         """
         with self._changed:
             offer, self.offer = self.offer, None

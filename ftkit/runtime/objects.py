@@ -44,7 +44,10 @@ def check_objects(objects: object) -> dict[str, Stateful]:
 
 
 class StateObjects:
-    """Named objects that together form one part of the replicated state."""
+    """The objects that a script passes as `Manager(state=...)`, such as its model and optimizer.
+
+    They are saved and loaded together when a replica copies the training state from another one.
+    """
 
     def __init__(self) -> None:
         self.by_name: dict[str, Stateful] = {}
@@ -78,7 +81,10 @@ class StateObjects:
         return {name: item for name, item in self.by_name.items() if isinstance(item, torch.nn.Module)}
 
     def optimizers(self) -> Iterator[torch.optim.Optimizer]:
-        """Yield the objects that are optimizers, and the members of containers such as torchtitan's."""
+        """Yield all optimizers among the objects.
+
+        Some objects wrap several optimizers, as in torchtitan. The wrapped optimizers are then yielded.
+        """
         for item in self.by_name.values():
             if isinstance(item, torch.optim.Optimizer):
                 yield from members_of(item)

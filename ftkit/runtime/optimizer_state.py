@@ -30,13 +30,20 @@ def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def members_of(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
-    """Return the optimizers in a container, such as torchtitan's, or else the optimizer itself."""
+    """Return the individual optimizers behind `optimizer`.
+
+    Some frameworks, such as torchtitan, wrap several optimizers in one. An ordinary optimizer gives a list
+    with only itself.
+    """
     members = optimizer if isinstance(optimizer, Iterable) else [optimizer]
     return [member for member in members if isinstance(member, torch.optim.Optimizer)]
 
 
 def nested_optimizers(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:
-    """Return the optimizers that this one delegates to, such as SAM's base optimizer, by attribute name."""
+    """Return the optimizers that are attributes of `optimizer`, by attribute name.
+
+    For example, SAM keeps a base optimizer that performs the actual update.
+    """
     return {name: item for name, item in vars(optimizer).items() if isinstance(item, torch.optim.Optimizer)}
 
 
@@ -101,7 +108,11 @@ def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
 def _first_state(
     optimizer: torch.optim.Optimizer, group: dict[str, Any], parameter: torch.Tensor
 ) -> dict[str, Any]:
-    """Step a copy of the parameter, and return its state with the counters reset."""
+    """Return the initial optimizer state for one parameter.
+
+    The optimizer runs a trial step on a copy of the parameter, with a zero gradient. The step counters in the
+    resulting state are then reset.
+    """
     # The values are copied, because some optimizers keep a master copy of the parameter in their state.
     stand_in = torch.nn.Parameter(parameter.detach().clone())
     stand_in.grad = torch.zeros_like(stand_in)
@@ -174,7 +185,11 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
 
 
 def _part(value: Any, parameter: torch.Tensor) -> Any:
-    """Return this rank's shard of `value` if it is the unsharded state of a sharded parameter."""
+    """Cut a full optimizer state tensor down to this rank's shard.
+
+    This applies if `parameter` is a DTensor and `value` is an ordinary tensor of the same shape. Any other
+    value is returned unchanged.
+    """
     if not isinstance(parameter, DTensor) or not isinstance(value, torch.Tensor):
         return value
     if isinstance(value, DTensor) or value.shape != parameter.shape:
@@ -183,7 +198,11 @@ def _part(value: Any, parameter: torch.Tensor) -> Any:
 
 
 class ScheduleBefore:
-    """A snapshot of a scheduler, which is restored if the scheduler advances after a failed step."""
+    """A saved copy of a learning rate scheduler's state.
+
+    A script may call `scheduler.step()` even after a training step that failed. Restoring the copy undoes
+    that call.
+    """
 
     def __init__(self, schedule: Any) -> None:
         self._schedule = schedule

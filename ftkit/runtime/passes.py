@@ -24,7 +24,10 @@ class Replica(Protocol):
     pipeline: torch.distributed.ProcessGroup | None
     """The process group of the pipeline stages. It is None until a pipeline schedule has run."""
     came: int | None
-    """The id of the last backward pass that went through the wrapped model."""
+    """The id of the most recent backward pass that ran through the wrapped model.
+
+    If two models share a parameter, this tells which of them a backward pass has used.
+    """
 
     def average_what_is_owed(self) -> None:
         """Average the gradients that were accumulated in this step without being averaged."""
@@ -46,7 +49,10 @@ class Passes:
     def __init__(self) -> None:
         """Create a record without any wrappers."""
         self.step = 0
-        """The number of steps that this rank has begun. It identifies the step that this record describes."""
+        """A counter that grows each time this rank begins a step.
+
+        Other code compares it with an earlier value to see whether a new step has begun.
+        """
         self.watched = False
         """Whether a wrapped model reports its passes."""
         self.shares_scale = False
@@ -55,12 +61,18 @@ class Passes:
         This is True if ftkit's GradScaler keeps the scales equal, or if the warning was already logged.
         """
         self._ends: list[Callable[[], None]] = []
-        """The callbacks that run after the last backward pass of a step; they may run repeatedly."""
+        """The callbacks that average any remaining gradients after a step's last backward pass.
+
+        They may be called more than once in a step.
+        """
         self._drops: list[Callable[[], None]] = []
         """The callbacks that run when the script discards gradients of the current step."""
         self.replicas: list[Replica] = []
         self._received: tuple[int, Sequence[object]] = (0, ())
-        """A pair: the value of `step` when a peer's state last arrived, and the wrapper states in it."""
+        """The model wrappers' metadata that another replica has last sent to this one.
+
+        The first item is the value of `step` at that time. The second item has one entry for each wrapper.
+        """
         self.turns = Turns()
         self.updates = Updates(self)
         self.begin()
@@ -75,13 +87,23 @@ class Passes:
         self.num_begun = 0
         """The number of forward passes whose backward pass has begun."""
         self.by_hand = False
-        """Whether the latest pass ran inside `no_sync()`, with which the script accumulates gradients."""
+        """Whether the latest forward or backward pass ran inside `no_sync()`.
+
+        The script is then accumulating gradients on its own.
+        """
         self.more_follow = False
         """Whether more batches follow in this step, so that the gradients are not averaged yet."""
         self.stands_in = False
-        """Whether the current batch is only padding, because there were fewer samples than ranks."""
+        """Whether the current batch is a filler whose samples do not count.
+
+        A rank gets such a batch when there are fewer samples than ranks.
+        """
         self.gathered = (0, 0)
-        """The number of rows in the last `all_gather` result, and the offset of this replica's rows."""
+        """Describes the result of the last `all_gather`, as a pair.
+
+        The first item is the total number of rows. The second is the index at which this replica's own rows
+        start.
+        """
         self.dropped = False
         """Whether the script has dropped gradients that it had computed in this step."""
         self.by_script = 0.0
@@ -90,14 +112,21 @@ class Passes:
         The value is infinite if the script averages all gradients.
         """
         self.taken = 0
-        """A hash of the data loaders' positions after this step. All replicas must have the same value."""
+        """A number that identifies how far the data loaders have read, including this step.
+
+        The replicas compare the number at the end of the step. It must be the same on all of them.
+        """
         self.computes = True
-        """Whether the step computes gradients; some steps consist only of a vote."""
+        """Whether this step computes gradients.
+
+        It is False for a step in which the replicas only vote on committing.
+        """
 
     def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
-        """Register a model wrapper, and pass the callback `end` to `on_end`.
+        """Register a model wrapper. Its callback `end` runs after the last backward pass of each step.
 
-        Remove each earlier wrapper whose parameters all belong to the new wrapper.
+        A script may wrap a model again. An earlier wrapper is therefore removed if the new one covers all of
+        its parameters.
         """
         for other in [*self.replicas]:
             if other.parameters <= replica.parameters:  # a script may wrap its model again
@@ -107,13 +136,18 @@ class Passes:
         self.on_end(end)
 
     def receive(self, states: Sequence[object]) -> None:
-        """Store the model wrapper states received from a peer, even for models that are wrapped later."""
+        """Store the metadata of another replica's model wrappers.
+
+        Each wrapper here fetches its entry with `received_for`. This also works for a model that is wrapped
+        later.
+        """
         self._received = self.step, states
 
     def received_for(self, replica: Replica) -> object:
-        """Return the state that a peer sent for its counterpart of the model wrapper `replica`.
+        """Return the metadata that another replica has sent for the model wrapper `replica`.
 
-        Return None unless this rank has just received a peer's state.
+        Wrappers are matched by the order of their registration. The result is None unless the metadata has
+        just arrived.
         """
         step, states = self._received
         index = self.replicas.index(replica)
@@ -132,7 +166,10 @@ class Passes:
         self.watched = True
 
     def share_scale(self) -> None:
-        """Record that the loss scale is equal on all replicas, or that the user has been warned."""
+        """Turn off the warning that the replicas may use different loss scales.
+
+        Either ftkit's GradScaler keeps the scales equal, or the warning was already logged.
+        """
         self.shares_scale = True
 
     def begin_batch(self, *, is_last: bool, stands_in: bool) -> None:
@@ -176,14 +213,17 @@ class Passes:
         self.by_script += num_elements
 
     def reset_averaged(self, num_elements: float = 0.0) -> None:
-        """Set `by_script` back to `num_elements`, so that ftkit's own reductions are not counted."""
+        """Reset the count of tensor elements that the script has averaged (`by_script`) to `num_elements`.
+
+        This removes ftkit's own all-reduces from the count.
+        """
         self.by_script = num_elements
 
     def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
-        """Return whether a backward pass reaches `parameter` only through another wrapped model.
+        """Return whether the gradient of a shared parameter comes only from another wrapped model.
 
-        `number` is the id of the backward pass. The result is False if the pass also goes through the model
-        that `replica` wraps.
+        Two wrapped models may share `parameter`. The result is True if the backward pass with the id `number`
+        ran through the other model, and not through the model of `replica`.
         """
         return replica.came != number and any(
             other.came == number and parameter in other.parameters for other in self.replicas

@@ -27,7 +27,7 @@ from transport import TransportError
 logger = logging.getLogger(__name__)
 
 _IN_FLIGHT = 3
-"""The number of buckets that are in flight at a time."""
+"""How many all-reduces may run at the same time."""
 
 _HOURS_S = 1e6
 """How long the ranks of a replica group wait for each other between synchronization rounds.
@@ -37,26 +37,34 @@ A dead rank is still detected immediately.
 
 
 class Peers:
-    """The calls with which the background thread of LocalSGD and DiLoCo reaches the other replicas.
+    """The communication interface of LocalSGD and DiLoCo.
 
-    That thread is defined in `ftkit.local.round_thread`.
+    These algorithms train each replica on its own, and synchronize the replicas now and then. A background
+    thread does that work (`ftkit.local.round_thread`). It uses this class to join the job, all-reduce tensors
+    and vote on the result.
     """
 
     def __init__(self, step: TrainingStep, state: StateRegistry, join_job: Callable[[], None]) -> None:
-        """Make each step of `step` one synchronization round of LocalSGD or DiLoCo.
+        """Switch `step` to LocalSGD or DiLoCo. One step then means one synchronization of the replicas.
 
-        The callback `join_job` registers this replica group with the job, unless it is already registered.
+        `join_job` is a callback that registers this replica group with the job. It does not register the
+        group twice.
         """
         quorums, settings = step.quorums, step.quorums.settings
         self._inner = state.take("user")
-        """The script's state apart from the global parameters, such as its inner optimizer's state."""
+        """The load and save functions for the script's own state, or None.
+
+        That state is everything except the synchronized parameters. An example is the inner optimizer's
+        state.
+        """
         state.beside_training = True
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
         self.apply_round: Callable[[], bool] = lambda: False
-        """A callback that applies the result of the last synchronization, after peers have committed it.
+        """A callback that applies the result of the last synchronization to this replica.
 
-        The callback returns False if this replica does not have that result.
+        It is used if the other replicas committed that result, but this replica missed the decision. It
+        returns False if this replica does not have the result.
         """
         self._step = step
         self._rank = step.rank
@@ -65,7 +73,7 @@ class Peers:
         self._join_job = join_job
         self._quorum_timeout_s = settings.quorum_timeout
         self._attempted = BROKEN
-        """The state version that results if the last attempted synchronization is committed."""
+        """The version that the parameters get if the most recently started synchronization succeeds."""
         self._awaits = self._stopped = False
         # These methods are delegated unchanged.
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
@@ -76,16 +84,19 @@ class Peers:
     # -- between rounds ------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Join a quorum and recover the state, without starting a step. Raises like `Manager.start_step`."""
+        """Connect to the other replicas, and download their state if this replica is behind.
+
+        This does not start a synchronization. It raises the same errors as `Manager.start_step`.
+        """
         self._join_job()
         self._step.join()
         if not self._step.stays_until:  # from now on, this replica must send its updates before it leaves
             self._step.stays_until = math.inf
 
     def greet(self, values: Sequence[int]) -> list[int]:
-        """Wait until all replicas have the state, and return the elementwise maximum of `values`.
+        """Wait until every replica has the current state, and mark this rank as training.
 
-        This also marks this rank as training.
+        The wait is an all-reduce of `values` with MAX. Its result is returned.
         """
         greatest = self.in_group(self.agree(values))
         self._rank.rest()
@@ -134,17 +145,26 @@ class Peers:
             self._awaits = False
 
     def rest(self, until: Callable[[], bool]) -> None:
-        """Wait until `until()` is true or the quorum has ended."""
+        """Sleep between synchronizations until `until()` is true.
+
+        Return earlier if the current set of replicas (the quorum) has ended.
+        """
         self.wait(lambda: until() or self.is_over())
 
     def is_over(self) -> bool:
-        """Return True if the quorum has ended or another quorum has been entered."""
+        """Return whether the set of replicas (the quorum) has ended or was replaced.
+
+        The caller must then join again before it synchronizes.
+        """
         return (
             self._rank.phase is not Phase.READY or bool(self._rank.error) or self._mailbox.fatal is not None
         )
 
     def can_move_on(self) -> bool:
-        """Return True if the next quorum has formed, so that a vote can switch to it."""
+        """Return whether a new set of replicas is ready to take over.
+
+        The switch happens at a commit vote.
+        """
         return self._step.quorums.enterable() is not None
 
     def must_leave(self) -> bool:
@@ -152,7 +172,7 @@ class Peers:
         return self._rank.leaves_now(time.monotonic())
 
     def end_quorum(self, why: str) -> None:
-        """End the current quorum without counting it as a failure."""
+        """Dissolve the current set of replicas (the quorum) on purpose. This does not count as a failure."""
         if self._step.quorums.fail(Aborted(why)) and self.num_ranks > 1:
             self._step.quorums.cut()  # abort the connections so that the group's other ranks notice
 
@@ -198,7 +218,11 @@ class Peers:
         self.wake()
 
     def let_go_on(self) -> None:
-        """Record that the synchronization thread has stopped, so that peers do not wait for this replica."""
+        """Record that this replica's synchronization thread has stopped.
+
+        If the other replicas keep training, the watchdog makes this replica leave. They then do not wait for
+        it.
+        """
         self._step.has_ended = True
 
     # -- a round -------------------------------------------------------------------------------------
@@ -212,14 +236,17 @@ class Peers:
 
     @property
     def version(self) -> Version:
-        """The version of the global parameters. A committed update counts while it is being applied."""
+        """The version of the synchronized (global) parameters.
+
+        While a committed update is being applied, this is already the new version.
+        """
         return self._attempted if self._rank.phase is Phase.APPLYING else self._rank.version
 
     def agree(self, values: Sequence[int], *, wait_long: bool = False) -> list[int]:
-        """Return the elementwise maximum over all replicas. `wait_long` allows them to arrive late.
+        """All-reduce `values` over all replicas with MAX, and return the result.
 
-        Each rank communicates with the same rank of the other groups. If one rank fails, its whole group
-        fails.
+        Each rank communicates with the same rank of the other replica groups. If one rank fails, its whole
+        group fails. `wait_long` selects a longer timeout, for replicas that may arrive late.
 
         Raises:
             GroupError: the quorum has ended.
@@ -284,10 +311,11 @@ class Peers:
         raise error
 
     def settle(self, version: Version) -> bool:
-        """Apply the last synchronization round if only the peers saw its commit vote succeed.
+        """Try to catch up to `version` without a download, and return True on success.
 
-        Return True on success. The peers can commit a round only after this replica has voted yes. This
-        replica therefore already has the complete all-reduce result.
+        A failure can make this replica miss the outcome of a commit vote. The other replicas can commit only
+        if this replica voted yes. So this replica already has the complete all-reduce result, and only needs
+        to apply it.
         """
         whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
         if not whole or version != self._attempted or not self.apply_round():

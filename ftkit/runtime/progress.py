@@ -42,21 +42,27 @@ class ProgressReporter:
         self._now.phase, self._phase_began = phase, now
 
     def return_to_script(self) -> None:
-        """Record that the rank has stopped waiting for a quorum and is running the script's code again.
+        """Record that the script's own code is running again, after a wait for the other replicas.
 
-        The script need not have begun a step.
+        The script may not have begun a step yet.
         """
         if self._now.phase not in (StepPhase.COMPUTE, StepPhase.VOTING):
             self._enter(StepPhase.COMPUTE)
             self._go_on()
 
     def pending(self, num: int, *, blocked: bool = False) -> None:
-        """Record that `num` collectives are waiting for peers. `blocked` means that a wait is long."""
+        """Record that `num` collectives are waiting for other replicas.
+
+        `blocked` means that one of them has waited for a long time. Waiting is then not mistaken for a hang.
+        """
         self._now.pending, self._now.blocked = num, blocked
         self._write()
 
     def watched_by(self, thread_id: int) -> None:
-        """Record the native id of the watchdog thread, which calls `pending` and prints stack traces."""
+        """Record the operating system's id of the watchdog thread.
+
+        That thread calls `pending`, and prints the stack traces of this process.
+        """
         self._now.watchdog = thread_id
 
     @property
@@ -70,7 +76,10 @@ class ProgressReporter:
         self._go_on()
 
     def inner_step(self) -> None:
-        """Record an inner step of local training, without changing the phase. Safe on any thread."""
+        """Count one local optimizer step of LocalSGD or DiLoCo.
+
+        The reported phase does not change. Any thread may call this method.
+        """
         self._now.inner_steps += 1
         self._go_on()
 

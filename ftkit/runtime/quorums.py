@@ -42,23 +42,23 @@ from ftkit.runtime.telemetry import Timeline
 logger = logging.getLogger(__name__)
 
 LAST_WORD_S = 2.0
-"""How long to wait for the keeper process to report why another rank has closed its connections.
+"""How many seconds a rank waits for a final message.
 
-The same limit applies at shutdown. There, the replicas wait for each other, so that all of them receive the
-last vote.
+When another rank closes its connections, this rank waits for the sidecar process to report why. At shutdown,
+the replicas wait for each other, so that all of them receive the last vote.
 """
 
 SAVE_S = 2.0
-"""How long the survivors may take to form a quorum before they abandon the current step.
+"""How many seconds the remaining replicas get to regroup when a replica dies during a step.
 
-This is long enough after a lease has expired, and short enough not to waste the user's time. Between steps
-the survivors wait without this limit.
+After that, they abandon the step. The time is enough after an etcd lease has expired, and does not delay
+training much. The limit does not apply between steps.
 """
 
 JUST_NOW_S = 0.3
-"""The number of seconds for which a long wait for peers counts as recent.
+"""The time window, in seconds, for blaming a failure on slow replicas.
 
-A failure is blamed on slow peers if the watchdog has seen such a wait recently.
+They are blamed if the watchdog saw a long wait for them within this time before the failure.
 """
 
 LOOK_AROUND_S = 1.0
@@ -72,7 +72,11 @@ REPROBE_S = 5.0
 
 
 class Quorums:
-    """Performs one rank's work between steps: joining quorums, connecting, healing and leaving."""
+    """Handles changes in the set of replicas that train together, for one rank.
+
+    Such a set is called a quorum. This class asks for a new quorum and connects to its members. It also runs
+    the state transfer to outdated replicas, and leaves the job.
+    """
 
     def __init__(
         self,
@@ -101,36 +105,60 @@ class Quorums:
         self._timeline = timeline
         self.digest = healer.digest
         self.driving = threading.RLock()
-        """The lock that a thread must hold to advance the rank's state machine during a step."""
+        """The lock for advancing the `Rank` state machine during a step.
+
+        Both the training thread and the recovery thread (`Salvager`) advance it. Only one may do so at a
+        time.
+        """
         self._lock = threading.Lock()
-        """The lock that protects `rank` against changes by threads that do not advance the state machine."""
+        """The lock for short updates of `rank`.
+
+        Other threads also change `rank`, for example to report a failure.
+        """
         self.offers: dict[int, ev.Offer] = {}
-        """The keeper's announcements of the newest quorums, with their members' records, by quorum id."""
+        """The most recent announcements from the sidecar process, by quorum id.
+
+        Each one lists a set of replicas, with details such as their addresses.
+        """
         self._unmet: dict[str, str] = {}
-        """The rendezvous addresses of the peers in the newest quorum. Cleared after the rendezvous."""
+        """The addresses of the replicas that this rank has not managed to connect to yet, by name.
+
+        If the rendezvous fails, these addresses are probed to find unreachable hosts. A successful rendezvous
+        clears them.
+        """
         self.quorum: Quorum | None = None
         """The last quorum whose rendezvous succeeded. Its members take part in the current step."""
         self._form: Callable[[], None] | None = None
-        """A function that creates the gradients' process group for the quorum; None once it was called."""
+        """The postponed call that creates the process group for gradients.
+
+        It is set to None when the call is made, so that the group is created only once.
+        """
         self._reported_quorum = 0
-        """The last quorum in which a step was committed."""
+        """The id of the last quorum that `settled` has reported. It prevents a second report."""
         self.error: Exception | None = None
         """The error of the last quorum that failed."""
         self.blocked_since: float | None = None
         """The monotonic time since which this rank has waited for its peers, or None."""
         self.waited_long_at = -math.inf
-        """The monotonic time at which the watchdog last saw that a collective had waited long for peers."""
+        """When the watchdog last saw a collective that had been waiting long for other replicas.
+
+        The time is monotonic. A failure just after it is blamed on slow replicas.
+        """
         self.finished = False
         """Whether training has reached its end."""
         self._has_discarded = False
         mailbox.on_offer = self._offered
 
     def members(self) -> tuple[str, ...]:
-        """Return the replica ids of the last rendezvous, in the order of their ranks."""
+        """Return the ids of the replicas that this rank last connected to, in rank order."""
         return () if self.quorum is None else tuple(seat.replica_id for seat in self.quorum.seats)
 
     def enterable(self) -> Quorum | None:
-        """Return the planned next quorum if this rank can switch to it at the next vote, or None."""
+        """Return the next set of replicas (quorum) if this rank is ready to switch to it, or else None.
+
+        The rank is ready once it has connected to the new members. The switch happens at the next commit
+        vote.
+        """
         following = self.rank.following
         if following is None or following.seat(self.rank.replica_id) is None:
             return following  # a member that it excludes needs no connections
@@ -159,7 +187,10 @@ class Quorums:
         return news
 
     def cut(self) -> None:
-        """Abort all work in flight in a quorum that has ended."""
+        """Abort the running collectives and state transfers after a failure.
+
+        This does nothing unless the current quorum has failed.
+        """
         quorum, why = self.rank.quorum, self.rank.error
         if quorum is None or not why:
             return
@@ -183,7 +214,11 @@ class Quorums:
             self.cut()
 
     def _offered(self, offer: ev.Offer) -> bool:
-        """Accept the current quorum's planned successor, and connect to its members in the background."""
+        """Handle the announcement of the next set of replicas while the current set is still training.
+
+        If this replica is in the new set, start connecting in the background. Return whether the announcement
+        was accepted.
+        """
         if not self._take(offer, follows=True):
             return False
         self.record("closing")
@@ -206,7 +241,11 @@ class Quorums:
                 self.cut()
 
     def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
-        """Accept a quorum if it is usable. `follows` says whether it is the current quorum's successor."""
+        """Accept an announced set of replicas (quorum) if it is usable. Return True if so.
+
+        With `follows`, this rank must still be in a quorum, which the new one will replace. Without
+        `follows`, this rank must be in no quorum.
+        """
         with self._lock:
             if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
                 return False
@@ -250,10 +289,10 @@ class Quorums:
             self.progress.return_to_script()
 
     def agree(self, *, can_salvage: bool = False) -> bool:
-        """Exchange status with the other ranks of the group, and return whether the quorum has ended.
+        """Exchange status with the other ranks of this replica group, so that all of them act alike.
 
-        A quorum that has ended for one rank has ended for all. `can_salvage` says whether the gradients of
-        the current step could be reduced again in another quorum.
+        Return whether the quorum has ended. If one rank has seen it end, it has ended for all. `can_salvage`
+        says whether this rank could redo the step's all-reduces with a new set of replicas.
         """
         now, rank = time.monotonic(), self.rank
         try:
@@ -290,9 +329,10 @@ class Quorums:
     # -- the phases --------------------------------------------------------------------------------------
 
     def _ask(self, until: float | None) -> None:
-        """Request a quorum, and wait until the keeper process announces one.
+        """Ask the sidecar process for a new set of replicas (quorum), and wait for the answer.
 
-        If `until` is given, abandon the current step at that monotonic time.
+        `until` is a deadline on the monotonic clock, for a step that was interrupted. That step is abandoned
+        at the deadline.
         """
         rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
         self.connections.allow_meeting()
@@ -364,9 +404,9 @@ class Quorums:
             self.blocked_since = None
 
     def _meet(self, can_resume: Callable[[], bool] | None) -> None:
-        """Run the rendezvous of the quorum.
+        """Connect to the other replicas of the new quorum.
 
-        A joining replica waits here until the members finish their step.
+        A joining replica waits here until the running replicas have finished their current step.
         """
         rank, quorum = self.rank, self.rank.quorum
         assert quorum is not None, "the rank is in a quorum"
@@ -448,7 +488,10 @@ class Quorums:
                 logger.info(text, plan.version, num / 1e6, seconds, rate, names)
 
     def warn_of_discarded_step(self) -> None:
-        """Log once that the script has made a step after the end of the job."""
+        """Warn, once, that this replica's latest steps are discarded.
+
+        That happens if the script keeps stepping after another replica has finished the job.
+        """
         if self.rank.holds_result and not self._has_discarded:
             self._has_discarded = True
             logger.warning(
@@ -459,9 +502,9 @@ class Quorums:
             )
 
     def settled(self) -> bool:
-        """Tell the keeper, once per quorum, that all members have the same state version.
+        """Tell the sidecar process that all replicas now have the same version of the training state.
 
-        Return True if this call sent the report.
+        The report is sent only once for each quorum. Return True if this call sent it.
         """
         quorum = self.quorum
         if quorum is None or self._reported_quorum == quorum.id:
@@ -487,10 +530,9 @@ class Quorums:
         raise Left(f"left the job gracefully ({why})")
 
     def say_goodbye(self, *, planned: bool = False, how: str = "left", finished: bool = False) -> None:
-        """Notify the keeper that this process exits gracefully, and wait until etcd has recorded it.
+        """Tell the sidecar process that this replica exits on purpose. Wait until etcd has recorded that.
 
-        `finished` means that training has reached its end, so that a replica that restarts has nothing left
-        to do.
+        `finished` means that training is complete. A replica that restarts later then has nothing left to do.
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
@@ -508,8 +550,8 @@ class Quorums:
     def fence(self) -> str | None:
         """Return the reason why this replica must not commit a step, or None if it may commit.
 
-        A replica that has had no contact with etcd for longer than `outage_grace` may have been replaced
-        (I3).
+        The reason is always that etcd has not answered for longer than `outage_grace`. The job may have
+        replaced this replica in that time (I3).
         """
         silence = self.mailbox.silence_s()
         if silence <= self.settings.outage_grace:

@@ -22,7 +22,11 @@ logger = logging.getLogger(__name__)
 
 
 class Salvager:
-    """The thread that moves a rank to a new quorum while the training thread is in the middle of a step."""
+    """A background thread that tries to save the current step when another replica dies.
+
+    It connects to the remaining replicas and redoes the step's all-reduces. The training thread keeps
+    computing meanwhile.
+    """
 
     def __init__(self, quorums: Quorums, collectives: Collectives, may_salvage: Callable[[], bool]) -> None:
         """Start the thread. `may_salvage` returns True if the current step's all-reduce can be redone."""
@@ -30,17 +34,20 @@ class Salvager:
         self._collectives = collectives
         self._may_salvage = may_salvage
         self._news: Queue[bool] = Queue()
-        """A queue with True for each quorum that ended during a step, and False to stop the thread."""
+        """The thread's work queue.
+
+        True means that a failure has interrupted a step. False tells the thread to stop.
+        """
         self._thread = threading.Thread(target=self._run, name="ftkit-salvager", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:
-        """Report that the quorum ended in the middle of a step. Safe on any thread."""
+        """Tell the thread that a failure has interrupted the current step. Any thread may call this."""
         self._news.put(True)
 
     @property
     def busy(self) -> bool:
-        """Whether a quorum change is in progress."""
+        """Whether the thread is handling a failure, or has one in its queue."""
         return self._news.unfinished_tasks > 0
 
     def wait_idle(self) -> None:

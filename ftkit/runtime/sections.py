@@ -13,7 +13,10 @@ from ftkit.runtime.progress import ProgressReporter
 
 @contextmanager
 def section(progress: ProgressReporter, name: str, timeout: float | str | None) -> Iterator[None]:
-    """Report the section to the keeper while the body runs. See `Manager.section`."""
+    """Mark the `with` block as a named phase of the script, with its own time limit.
+
+    The sidecar process then does not mistake the slow phase for a hang. See `Manager.section`.
+    """
     if not (isinstance(name, str) and name):
         raise ConfigError(f"the name of a section must be a string that is not empty, got {name!r}")
     outer = progress.section

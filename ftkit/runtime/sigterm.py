@@ -14,7 +14,10 @@ from types import FrameType
 
 
 def install_sigterm(notify: Callable[[], None], opened: ExitStack) -> None:
-    """Call `notify` on SIGTERM until `opened` is closed, unless the script has its own handler."""
+    """Install a SIGTERM handler that calls `notify`. Closing `opened` removes the handler.
+
+    Nothing is installed if the script already has its own handler.
+    """
     if threading.current_thread() is not threading.main_thread():
         return
     if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:

@@ -34,16 +34,26 @@ Save = Callable[[], object]
 CreateState = Callable[[torch.optim.Optimizer], None]
 
 _STRUCTURE = "ftkit structure"
-"""The key under which the state describes the structure of the declared models and optimizers."""
+"""The state dict key for a description of the models' and optimizers' structure.
+
+A replica that loads the state uses the description to reproduce changes such as pruning.
+"""
 
 _PLACES = {"last_epoch", "base_values"}
 """The keys that identify a state dict as that of a torch or timm learning rate scheduler."""
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
-"""The errors that callbacks raise when a state does not fit. torch's modules raise a RuntimeError."""
+"""The exception types that suggest a received state does not match this replica's objects.
+
+torch's modules raise a RuntimeError in that case, which is checked separately.
+"""
 
 
 class StateRegistry:
-    """The named parts of the training state that all replicas share, with their load and save callbacks."""
+    """The training state that a joining replica copies from a running one.
+
+    The state consists of named parts, such as the script's objects or ftkit's counters. Each part has a save
+    function and a load function.
+    """
 
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Load, Save]] = {}
@@ -59,9 +69,13 @@ class StateRegistry:
         """Whether all models allow each replica group to use its own sharding layout."""
         self._cut: str | None = None
         self._numbers: dict[torch.Tensor, int] = {}
-        """The index of each sharded parameter, which is the same in all groups."""
+        """Gives each sharded parameter an index.
+
+        All replica groups use the same indices, so they can refer to a parameter even if they shard it
+        differently.
+        """
         self.boxes: list[Box] = []
-        """This rank's shard of each parameter in `_numbers`."""
+        """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
         self.divergence = Divergence()
         self._has_looked = False
         """Whether the state was checked for a missing scheduler."""
@@ -70,9 +84,15 @@ class StateRegistry:
         self.in_callback = False
         """Whether one of the script's callbacks is saving or loading a part."""
         self.received = False
-        """Whether a peer's state was loaded, and the script's `on_heal` hooks have not run yet."""
+        """Whether this replica has just loaded the state of another replica.
+
+        The flag is cleared when the script's `on_heal` hooks run.
+        """
         self.beside_training = False
-        """Whether state is saved and loaded on a background thread, while training uses the models."""
+        """Whether the state is saved and loaded on a background thread, as with LocalSGD and DiLoCo.
+
+        Training keeps using the models during that time.
+        """
 
     def register(self, name: str, load: Load, save: Save) -> None:
         """Add a part under a name that is not in use yet."""
@@ -124,7 +144,10 @@ class StateRegistry:
             )
 
     def is_rebuild(self, state: object) -> bool:
-        """Return whether a received state differs in its modules, parameters or parameter groups."""
+        """Return whether loading `state` would change the structure of the models or optimizers.
+
+        That is the case if `state` has other modules, parameters or parameter groups than this replica.
+        """
         restoration = self._restoration(state)
         return restoration is not None and restoration.is_rebuild()
 
@@ -168,9 +191,10 @@ class StateRegistry:
         self.received = True
 
     def _detached(self, state: Mapping[str, object]) -> dict[str, object]:
-        """Return `state` with clones of the tensors that share memory with a model.
+        """Return a copy of `state` that shares no memory with the models.
 
-        Restoring the model's structure may move the model's tensors to other names.
+        Only tensors that share memory are cloned. This is needed because restoring a model's structure may
+        move its tensors to other names.
         """
         tensors = (t for model in self._models.values() for t in (*model.parameters(), *model.buffers()))
         live = {tensor.untyped_storage().data_ptr() for tensor in tensors if is_plain(tensor)}
@@ -272,11 +296,18 @@ class StateRegistry:
         return self._cut
 
     def numbered(self, parts: Mapping[torch.Tensor, torch.Tensor]) -> list[Part]:
-        """Return a pair (parameter index, local shard) for each item. All groups use the same indices."""
+        """Turn a mapping from parameters to local shards into a list of (parameter index, shard) pairs.
+
+        An index means the same parameter in all replica groups.
+        """
         return [(self._numbers[parameter], part) for parameter, part in parts.items()]
 
     def total(self, shares: Shares) -> int:
-        """Return this rank's contribution to the state's hash, for groups with different sharding layouts."""
+        """Hash this rank's share of the parameters and optimizer state.
+
+        This is used if the replica groups shard the model differently. The sum over a group's ranks does not
+        depend on the sharding, so the groups can compare their sums.
+        """
 
         def counts(parameter: torch.Tensor, tensor: torch.Tensor) -> bool:
             number = self._numbers.get(parameter)
@@ -296,10 +327,10 @@ class StateRegistry:
         return min(found, key=lambda device: device.index or 0)
 
     def layout(self) -> tuple[str, ...]:
-        """Return lines of text that must be equal on all replicas.
+        """Describe the models as lines of text, which must be the same on all replicas.
 
-        The lines describe how gradients are sent. They also list the parameters that each model had when it
-        was registered.
+        The lines say how gradients are sent. They also list the parameters that each model had when it was
+        registered.
         """
         return (*self._ways, *(line for lines in self._layouts.values() for line in lines))
 
@@ -358,5 +389,5 @@ def reshard(model: torch.nn.Module) -> None:
 
 
 def fingerprint(layout: tuple[str, ...]) -> str:
-    """Return the hash of a layout, or an empty string if the layout is empty."""
+    """Return a short hash of the lines from `StateRegistry.layout`. Without lines, return ""."""
     return hashlib.sha256("\n".join(layout).encode()).hexdigest()[:32] if layout else ""

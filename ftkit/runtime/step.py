@@ -34,7 +34,11 @@ T = TypeVar("T")
 
 
 class TrainingStep:
-    """Runs one rank's steps on the training thread: average gradients, vote, then commit or repeat."""
+    """Runs the training steps of one rank.
+
+    In each step, the replicas average their gradients. They then vote on whether the step succeeded. Either
+    they apply the update (commit), or they repeat the step.
+    """
 
     def __init__(self, quorums: Quorums) -> None:
         self.quorums = quorums
@@ -47,7 +51,7 @@ class TrainingStep:
         self.begun_by: tuple[str, ...] = ()
         """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
         self._begun_in = 0
-        """The id of the quorum in which that step began."""
+        """The id of the quorum (the set of replicas) with which the latest step began."""
         self.cuts_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
         self.passes = Passes()
@@ -58,25 +62,32 @@ class TrainingStep:
         The signal handler sets this attribute. The watchdog thread then starts the graceful exit.
         """
         self.stays_until = 0.0
-        """The monotonic time before which this replica does not leave, so that it can send its updates."""
+        """The earliest time at which this replica may leave the job, on the monotonic clock.
+
+        LocalSGD and DiLoCo delay the exit, so that the replica can first send its local progress.
+        """
         self.by_rounds = False
-        """Whether each step is a synchronization round of LocalSGD or DiLoCo, which retry on their own."""
+        """Whether LocalSGD or DiLoCo is in use.
+
+        One step then means one synchronization of the replicas. These algorithms retry a failed
+        synchronization themselves.
+        """
         self.has_ended = False
         """Whether LocalSGD or DiLoCo has stopped on this replica. The peers then continue without it."""
         self.batches_committed = 0
         """The number of batches in the committed steps, counting one per replica and step."""
         self._computing = False
         self._bound = False
-        """Whether the step has used a value computed over all of its members.
+        """Whether this step has used a value that depends on all replicas, such as their total weight.
 
-        Such a step must be repeated if a member dies.
+        If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step.
         """
         self._num_questions = 0
         """The number of `_ask_those_left` calls since the last step began."""
         self._is_behind = False
-        """Whether the peers have already begun the next step.
+        """Whether the other replicas have already begun the next step, while this rank has not.
 
-        They then take part in no collective until this rank begins that step too.
+        A collective between steps, such as averaging metrics, would then get no answer.
         """
         self._weight: float | None = None
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
@@ -89,7 +100,7 @@ class TrainingStep:
 
     @property
     def committing(self) -> bool:
-        """Whether a vote has allowed an update that has yet to be applied."""
+        """Whether the replicas have voted to commit the step, but the update is not applied yet."""
         return self.rank.phase is Phase.APPLYING
 
     # -- callable from other threads ---------------------------------------------------------------
@@ -118,12 +129,13 @@ class TrainingStep:
         return self._computing and not (self._bound or self.by_rounds) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
-        """Return whether all ranks of this group have received the averaged gradients.
+        """Return whether the script may use the averaged gradients of a backward pass.
 
-        The gradients are those of one backward pass. Once the script uses them, the all-reduce cannot be
-        redone after a peer's death. Therefore either all ranks use the averages, or no rank does. The caller
-        is the thread that waited for the last average. The callback `current` returns whether the averages
-        are still valid.
+        It may if all ranks of this replica group have received their averages. Once a rank uses them, the
+        all-reduce cannot be redone after a failure. So either all ranks use the averages, or none does.
+
+        This runs on the thread that waited for the last average. The callback `current` returns whether the
+        averages are still valid.
         """
         if self._connections.group_votes is None:
             return True
@@ -144,7 +156,10 @@ class TrainingStep:
         return collectives.opened
 
     def leave(self, why: str) -> None:
-        """Leave the job at an operator's request, once this replica has sent any pending updates."""
+        """Leave the job because an operator has asked for it.
+
+        With LocalSGD or DiLoCo, the exit is delayed so that this replica can send its local progress.
+        """
         if time.monotonic() < self.stays_until:
             self.signalled = self.signalled or why
             self._mailbox.wake()
@@ -163,7 +178,11 @@ class TrainingStep:
             self._salvager.wake()
 
     def waits(self) -> list[float]:
-        """Return, for each operation that waits for peers, the monotonic time of its last progress."""
+        """Return one timestamp for each operation that is waiting for other replicas.
+
+        The timestamp is the monotonic time at which the operation last made progress. The watchdog uses it to
+        detect stalls.
+        """
         since = [
             self.quorums.blocked_since,
             self._connections.votes.waiting_since(),
@@ -207,11 +226,17 @@ class TrainingStep:
             self.told()
 
     def told(self) -> None:
-        """Record that the training thread has received the reason why this process must exit."""
+        """Record that the training thread has received the fatal error.
+
+        The watchdog then does not kill the process as stuck.
+        """
         self._mailbox.untold_since = None
 
     def start(self) -> bool:
-        """Begin a step unless one is running, and return whether it is the first step of its quorum."""
+        """Begin a step, unless one is already running.
+
+        Return True if this is the first step since the set of replicas changed.
+        """
         if self.started:
             self.collectives.end_backward()
             return False
@@ -240,7 +265,10 @@ class TrainingStep:
         return 0 if self.quorums.quorum is None else len(self.quorums.quorum.seats)
 
     def num_contributors(self) -> int:
-        """Return the divisor for averages, which is 1 if the replicas have weights in this step."""
+        """Return the number by which a sum over the replicas is divided to get an average.
+
+        Normally this is the number of replicas. It is 1 if the replicas have weights in this step.
+        """
         return 1 if self._bound else max(self.num_replicas(), 1)
 
     def share(self) -> float:
@@ -283,13 +311,17 @@ class TrainingStep:
 
     @property
     def _owes_heal(self) -> bool:
-        """Whether this rank's new quorum must compare or transfer state before other collectives."""
+        """Whether the replicas have regrouped, and still have to compare or copy their training state.
+
+        No other collective may run before that.
+        """
         return self.rank.phase in (Phase.COMPARING, Phase.HEALING)
 
     def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
-        """Run a small collective between steps, and retry it among the survivors if a member is lost.
+        """Run a small collective between two steps, for example to average metrics.
 
-        All ranks of each group must call this. Return None if the peers have already begun their next step.
+        If a replica dies, the remaining replicas run the collective again. All ranks of each replica group
+        must call this method. Return None if the other replicas have already begun their next step.
         """
         self._num_questions += 1
         self._salvager.wait_idle()
@@ -372,7 +404,10 @@ class TrainingStep:
     # -- the vote ----------------------------------------------------------------------------------
 
     def vote(self) -> bool:
-        """End the step with the commit vote. If the result is True, the caller must apply the update."""
+        """Ask all replicas whether the step has succeeded. This is the commit vote, and it ends the step.
+
+        If the result is True, the caller must apply the optimizer update.
+        """
         self._progress.mark(StepPhase.VOTING)
         self._end_reductions()
         self.started = False
@@ -394,7 +429,7 @@ class TrainingStep:
         return 0 if self.rank.plan is None else self.rank.plan.replica_rank
 
     def _end_reductions(self) -> None:
-        """Wait until all averages have arrived on all ranks of the group, or the step is lost."""
+        """Wait until every rank of this replica group has its averaged gradients, or the step has failed."""
         while True:
             self.collectives.drain()
             self._salvager.wait_idle()
@@ -407,7 +442,11 @@ class TrainingStep:
         self._salvager.wait_idle()
 
     def _cast(self) -> list[int] | None:
-        """Exchange ballots with the peers; return None if no vote took place or the exchange failed."""
+        """Send this rank's vote on the step, and return the combined votes of all replicas.
+
+        A vote is a list of integers, and the lists are all-reduced with MAX. Return None if the step had
+        already failed, or if the exchange fails.
+        """
         rank = self.rank
         if rank.error or self.collectives.failed:
             self.quorums.cut()  # The peers may be blocked in a collective.
@@ -455,7 +494,7 @@ class TrainingStep:
     # -- shutdown -----------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Stop the background thread that redoes all-reduces after a failure. This is idempotent."""
+        """Stop the background thread that redoes all-reduces after a failure. A second call is harmless."""
         self._computing = False
         self._salvager.close()
 

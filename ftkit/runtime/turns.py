@@ -9,14 +9,14 @@ from __future__ import annotations
 from weakref import WeakSet
 
 PATIENCE = 100
-"""The maximum number of optimizer steps for which a joining replica waits for the top of the loop.
+"""For how many optimizer steps a joining replica waits for a new iteration of the training loop.
 
-The script may never return to its first optimizer.
+The limit is needed because the script may never return to its first optimizer.
 """
 ALONE = 20
-"""The limit that replaces `PATIENCE` while only one optimizer has stepped.
+"""A lower limit than `PATIENCE`, used while only the first of several optimizers has stepped.
 
-This limit is lower, because a script may train two models one after the other.
+The script may be training two models one after the other. The loop then never alternates.
 """
 RECENT = 64
 """How many recent optimizer steps are used to predict the end of a loop iteration.
@@ -27,37 +27,55 @@ only if no recent iteration continued past that position.
 
 
 class Turns:
-    """The order in which the optimizers step, as observed from the script."""
+    """Learns the order in which a script calls its optimizers.
+
+    For example, a GAN steps the discriminator and then the generator. A new replica must join at the start of
+    that cycle, not in its middle.
+    """
 
     def __init__(self) -> None:
         self.following = 0
-        """The position of the next optimizer step within the loop iteration.
+        """How far into the loop iteration the next optimizer step is expected to be.
 
-        Replicas may join at position 0.
+        0 means that the step starts a new iteration. New replicas may join only then.
         """
         self._knows_top = False
-        """Whether the first optimizer has ever stepped after another one."""
+        """Whether the loop was seen to start over, with the first optimizer stepping after another one."""
         self.optimizers: WeakSet[object] = WeakSet()
-        """The optimizers that run their own commit votes. The set holds only weak references."""
+        """The optimizers whose `step()` is a training step of its own, with its own commit vote.
+
+        The set holds only weak references.
+        """
         self._first = 0
         self._place = (0, 0)
-        """The id of the optimizer that is stepping, and the number of its consecutive steps."""
+        """The current position in the training loop, as a pair.
+
+        The first item is the id of the optimizer that stepped last. The second is how many times in a row it
+        has stepped.
+        """
         self._ends: dict[tuple[int, int], bool] = {}
-        """For each loop position, whether the iteration ended there the last time."""
+        """Maps a position in the loop (see `_place`) to whether a new iteration followed it last time."""
         self._goes_on: dict[tuple[int, int], int] = {}
-        """For each loop position, the last vote at which the iteration did not end there."""
+        """Maps a position in the loop (see `_place`) to when an iteration last continued past it.
+
+        The time is a value of `_num_votes`.
+        """
         self._num_votes = self._waits = 0
 
     @property
     def has_top(self) -> bool:
-        """Whether the script's loop returns to its first optimizer after stepping another optimizer.
+        """Whether the script cycles through several optimizers, as a GAN does.
 
-        With several optimizers, this is assumed to be true during the first `ALONE` votes.
+        That is known once the first optimizer steps after another one. During the first `ALONE` commit votes,
+        having several optimizers is enough.
         """
         return len(self.optimizers) > 1 and (self._knows_top or self._num_votes < ALONE)
 
     def merge(self, optimizer: object) -> None:
-        """Stop counting an optimizer that shares the votes of another one."""
+        """Remove `optimizer` from the observed cycle.
+
+        It steps in the same training step as another optimizer, so it has no turn of its own.
+        """
         self.optimizers.discard(optimizer)
         if len(self.optimizers) < 2:
             self.following = 0

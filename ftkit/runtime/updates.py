@@ -23,7 +23,10 @@ class Wrapper(Protocol):
     optimizer: torch.optim.Optimizer
 
     def has_new_gradients(self) -> bool:
-        """Return whether a parameter outside the wrapped models has a gradient that is not averaged yet."""
+        """Return whether this optimizer has a gradient that still needs averaging.
+
+        Only parameters outside the wrapped models are considered.
+        """
 
     def average_what_is_left(self) -> None:
         """Average the gradients of the parameters outside the wrapped models."""
@@ -53,7 +56,12 @@ class StepRecord(Protocol):
 
 
 class Updates:
-    """Tracks the result of the last commit vote, and which optimizers have stepped with that result."""
+    """Lets several optimizers share one training step.
+
+    The first `optimizer.step()` makes the replicas vote on committing the step. Other optimizers with
+    gradients from the same backward pass reuse the result. This class stores the result, and tracks which
+    optimizers have used it.
+    """
 
     def __init__(self, passes: StepRecord) -> None:
         self._passes = passes
@@ -89,16 +97,20 @@ class Updates:
 
     @property
     def is_incomplete(self) -> bool:
-        """Whether some optimizers have used the last vote and others are expected to follow."""
+        """Whether a training step is half applied: one optimizer has stepped, and another is expected to."""
         return bool(self._expected) and self.is_between_steps
 
     def mark_averaged(self) -> None:
-        """Record that ftkit has changed averaged gradients in the same way on all replicas."""
+        """Mark the current gradients of all optimizers as averaged.
+
+        ftkit calls this after it has changed averaged gradients in the same way on all replicas. They need no
+        second all-reduce.
+        """
         for wrapper in self.wrappers:
             wrapper.mark_averaged()
 
     def has_stepped(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether `optimizer` has used the last vote."""
+        """Return whether `optimizer` has already stepped with the result of the last commit vote."""
         return optimizer in self._stepped
 
     def vote(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
@@ -160,7 +172,7 @@ class Updates:
         return any(parameter.grad is not None for parameter in parameters_of(wrapper.optimizer))
 
     def close(self) -> None:
-        """Let no further optimizer share the last vote."""
+        """Stop reusing the result of the last commit vote. The next `optimizer.step()` runs a new vote."""
         for wrapper in self._expected:
             self._shares.setdefault(wrapper, False)
         self._is_open, self._stepped, self._expected = False, [], []

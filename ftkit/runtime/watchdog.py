@@ -25,16 +25,23 @@ CALM_S = 0.05
 ALERT_S = 0.02
 
 PARTED_S = 0.3
-"""How many seconds a rank waits before the watchdog checks whether its peers are in another collective."""
+"""After how many seconds of waiting the watchdog checks for mismatched collectives.
+
+For example, this rank may wait for gradients while another replica waits for a vote.
+"""
 
 BLOCKED_S = 0.5
-"""After this many seconds of waiting for peers, a rank is reported as blocked, not as hung.
+"""After how many seconds of waiting for other replicas a rank is reported as blocked.
 
-The waits that occur when an all-reduce is redone after a peer's death are shorter.
+A blocked rank is not treated as hung. Redoing an all-reduce after a replica's death causes only shorter
+waits.
 """
 
 LAST_WORD_S = 1.2
-"""The seconds that the training thread gets to notice that its replica group has failed."""
+"""How many seconds the training thread gets to notice a fatal error in its replica group.
+
+After that, the watchdog ends the process.
+"""
 
 
 class Watchdog:
@@ -72,7 +79,10 @@ class Watchdog:
             self._check(self._step.quorums.fence)
 
     def _report_waits(self) -> None:
-        """Report pending collectives, so that the keeper does not mistake waiting for peers for a hang."""
+        """Report how many operations are waiting for other replicas.
+
+        The sidecar process reads the report. Without it, a rank that is only waiting would look hung.
+        """
         quorums, waits, now = self._step.quorums, self._step.waits(), time.monotonic()
         waited_s = now - min(waits, default=now)
         quorums.progress.pending(len(waits), blocked=waited_s >= min(BLOCKED_S, self._patience_s / 4))
@@ -97,10 +107,10 @@ class Watchdog:
             os._exit(1)
 
     def _let_go_on(self) -> None:
-        """Leave the job after LocalSGD or DiLoCo has finished on this replica.
+        """Leave the job if LocalSGD or DiLoCo has finished here and the other replicas need to move on.
 
-        The replica leaves only when a peer continues training or the quorum ends. Until then it stays in the
-        job, for example when all replicas have finished. Otherwise a replica that restarts now would train
+        That is the case when another replica keeps training, or when the quorum ends. Until then, this
+        replica stays in the job. If all finished replicas left at once, a restarting replica would train
         again from the beginning.
         """
         step, quorums = self._step, self._step.quorums
@@ -121,7 +131,11 @@ class Watchdog:
             self._step.abort(0, why)
 
     def _stalled_suspect(self) -> str | None:
-        """Return a reason to abort if a peer's lease has expired and the collectives are stuck (I7)."""
+        """Return a reason to abort if another replica seems to be dead, or else None.
+
+        Two signs are required (I7). The replica's etcd lease has expired, and the collectives make no
+        progress.
+        """
         suspects, since = self._suspects()
         if not suspects or self._step.rank.joins:  # a joining replica waits for a step that may be long
             return None
