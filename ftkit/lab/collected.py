@@ -1,7 +1,9 @@
-"""Find the journals of a finished run among the files that a user has collected from its hosts.
+"""Find the journals (JSON logs) of a finished run in files that a user has copied from its hosts.
 
-Journals may be in subfolders, compressed, copied twice, or mixed with other output behind the line prefixes
-of compose, kubectl or srun. The hosts' clocks are unrelated, so processes are ordered by their quorum ids.
+Journals may be in subfolders, compressed, or present twice. They may also be mixed with other output, with
+each line prefixed by compose, kubectl or srun.
+
+The clocks of different hosts cannot be compared. Processes are therefore ordered by their quorum ids.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ _TYPE = re.compile(rb'"type"\s*:\s*"(?:%s)"' % "|".join(sorted(TOLD | HARM)).enc
 
 
 def collect(paths: Iterable[Path]) -> list[Line]:
-    """Return the journal lines found in these files and folders, grouped by the process that wrote them."""
+    """Search files and folders for journal lines, and return the parsed lines.
+
+    The lines of one process stay together. A line that was already found in another file is skipped.
+    """
     seen: set[bytes] = set()
     others: list[Line] = []
     sequences: list[list[list[Line]]] = []
@@ -52,9 +57,10 @@ def collect(paths: Iterable[Path]) -> list[Line]:
 
 
 def _files(paths: Iterable[Path]) -> Iterator[tuple[Path, str]]:
-    """Yield (path, name to show in reports) for each regular file in the given files and folders.
+    """Yield every file to search, as a pair of its path and the name to show in reports.
 
-    `*.jsonl` files come first, so that a line is attributed to its journal and not to a copy in another log.
+    The same line can appear in a journal and in another log. Reports should point to the journal, so
+    `*.jsonl` files come first.
     """
     found: list[tuple[Path, str]] = []
     for root in paths:
@@ -74,10 +80,10 @@ def _files(paths: Iterable[Path]) -> Iterator[tuple[Path, str]]:
 
 
 def _journal_texts(path: Path, name: str) -> tuple[list[bytes], bool]:
-    """Return the JSON text of each line of a file, and whether the file contains only journal lines.
+    """Read a file, and return a list with the JSON text of each line, together with a flag.
 
-    If the file is mixed program output, each line without a journal entry is returned as empty bytes, which
-    preserves the line numbers.
+    The flag is True for a pure journal. The flag is False if the file also holds other program output. Each
+    line of other output becomes empty bytes, so that the line numbers stay correct.
     """
     texts = list(_raw_lines(path))
     parts = [_journal_part(text) for text in texts]
@@ -131,10 +137,13 @@ def _lives(lines: Iterable[Line]) -> list[list[Line]]:
 
 
 def _beginning(life: list[Line]) -> tuple[int, int, bool]:
-    """Return a sort key that orders processes by the quorum id and step of their first commit.
+    """Return a key for sorting processes by when they began to train.
 
-    The key does not depend on any clock. Log rotation can split the lines of one process into several parts.
-    If two parts have the same quorum id and step, the part with the `start` line sorts first.
+    Clocks of different hosts cannot be compared. The key therefore uses the quorum id and step of the first
+    commit.
+
+    Log rotation can split the lines of one process into several parts with the same quorum id and step. The
+    part with the `start` line then sorts first.
     """
     first = next((line for line in life if line.committed), life[-1])
     return first.state.epoch, first.state.step, life[0].type != "start"

@@ -39,10 +39,10 @@ class LaunchedJob:
     """The job name to pass as `--job` to `ftkit drain` and the other commands."""
 
     def wait(self, condition: Callable[[Roster], bool], what: str, timeout_s: float = 60.0) -> Roster:
-        """Wait until `condition` is true for the job's current membership (a `Roster`), and return that.
+        """Poll the job's membership in etcd until `condition` accepts it, and return that `Roster`.
 
-        While waiting, undo the faults whose duration has elapsed. On a timeout, or if the launcher exits,
-        raise an AssertionError that includes the last lines of the job's output.
+        Temporary faults are undone on schedule during the wait. A timeout or an exit of the launcher raises
+        AssertionError. The error includes the last lines of the job's output.
         """
         deadline = time.monotonic() + timeout_s
         while not condition(roster := self.live.look()):
@@ -52,7 +52,10 @@ class LaunchedJob:
         return roster
 
     def wait_training(self, *names: str, after: int = 0, timeout_s: float = 60.0) -> int:
-        """Wait until exactly these groups form a quorum with an id above `after`, and return that id."""
+        """Wait until the named replica groups, and no others, form a quorum. Return the quorum's id.
+
+        The id must be above `after`. Pass the id from before a fault to wait for a new quorum.
+        """
 
         roster = self.wait(
             lambda roster: roster.epoch.id > after and roster.training == set(names),
@@ -94,7 +97,10 @@ def chaos_proxy() -> Iterator[Callable[..., Proxy]]:
 
 @pytest.fixture
 def chaos_machines() -> Iterator[Callable[..., netns.Machines]]:
-    """Provide a factory for simulated hosts that can be partitioned. Skip the test if that is unavailable."""
+    """Provide a function that creates simulated hosts, for tests of network partitions.
+
+    The hosts are network namespaces. The test is skipped if this machine cannot create namespaces.
+    """
     why_not = netns.missing()
     if why_not:
         pytest.skip(why_not)

@@ -1,7 +1,8 @@
-"""Combine the lines of all journals into a history of processes, quorums and committed steps.
+"""Build a picture of a run from its journals, the JSON logs that the trainers write.
 
-The history only accumulates lines, incrementally if needed, and answers queries. The checks in `oracle/`
-decide whether it is correct. A "life" is the lifetime of one process.
+The resulting history lists the processes, quorums and committed steps. Lines can be added while the job is
+still running. This module only answers queries; the checks in `oracle/` decide whether the run was correct. A
+"life" is the lifetime of one process.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from ftkit.lab.journal import HARM, TORN, UNREADABLE, Line
 
 @dataclass(slots=True, eq=False)
 class Life:
-    """The journal lines of one trainer process, from start to exit. A restarted rank gets a new `Life`."""
+    """Everything that one trainer process logged between its start and its exit.
+
+    A rank that is killed and restarted is a new process, so that rank has two `Life` objects.
+    """
 
     replica: str
     rank: int
@@ -27,7 +31,7 @@ class Life:
     """The times of the first and the last journal line of this process."""
     lines: list[Line] = field(default_factory=list)
     commits: list[Line] = field(default_factory=list)
-    """The steps that this process saw committed, in order."""
+    """The log lines of the training steps that succeeded (were committed) in this process, in order."""
 
     @property
     def name(self) -> str:
@@ -37,7 +41,7 @@ class Life:
 
     @property
     def end(self) -> Line | None:
-        """The `end` line of this process, or None if it did not write one."""
+        """The line that a trainer logs as it exits. None if there is none, for example after SIGKILL."""
         return next((line for line in reversed(self.lines) if line.type == "end"), None)
 
     @property
@@ -67,21 +71,35 @@ class History:
         self.faults: list[Line] = []
         """The injected faults, in chronological order."""
         self.cuts: list[Line] = []
-        """The lines that could not be parsed."""
+        """The log lines that could not be parsed.
+
+        Such a line is either corrupt or was cut short when its writer died.
+        """
         self.over = False
-        """Whether the program that ran the job has logged that all processes have exited."""
+        """Whether the run is known to have finished.
+
+        The program that runs the job logs an `over` line after all processes have exited.
+        """
         self.trains_locally = False
-        """Whether the job uses LocalSGD or DiLoCo, where a committed step is one synchronization round."""
+        """Whether the job uses LocalSGD or DiLoCo.
+
+        In such a job, the replicas train independently and average their progress from time to time. A
+        committed step then stands for one such synchronization.
+        """
         self.num_lines = 0
         self.files: set[str] = set()
         self._of: dict[tuple[str, int], list[Life]] = {}
         self._last: dict[tuple[str, int], Line] = {}
-        """The newest committed step of each rank."""
+        """The log line of each rank's latest successful step, keyed by (replica name, rank)."""
         for line in lines:
             self.absorb(line)
 
     def absorb(self, line: Line) -> None:
-        """Add one line to the history. A `start` line begins a new process."""
+        """Add one parsed log line to the history.
+
+        A trainer's line is filed under the process that wrote the line. A `start` line always begins a new
+        process, even if its pid was seen before.
+        """
         self.files.add(line.file)
         if line.type in (TORN, UNREADABLE):
             self.cuts.append(line)
@@ -118,24 +136,37 @@ class History:
         return lives[-1] if lives else None
 
     def lines(self, replica: str, *types: str) -> Iterator[Line]:
-        """Yield the lines of the given types that rank 0 of a replica group logged, across restarts."""
+        """Yield the log lines of a replica group whose type is one of `types`.
+
+        Only rank 0 is considered. Lines from before a restart are included.
+        """
         for life in self._of.get((replica, 0), ()):
             yield from (line for line in life.lines if line.type in types)
 
     def commits(self, replica: str) -> list[Line]:
-        """Return the steps that a replica group saw committed, in order."""
+        """Return one log line for each step that a replica group committed, in order.
+
+        The lines come from rank 0, and include steps from before a restart.
+        """
         return [line for life in self._of.get((replica, 0), ()) for line in life.commits]
 
     def last_commit(self, replica: str) -> Line | None:
-        """Return the newest step that a replica group saw committed."""
+        """Return the log line of the latest step that rank 0 of a replica group committed, or None."""
         return self._last.get((replica, 0))
 
     def last_commits(self, replica: str) -> list[Line | None]:
-        """Return the newest committed step of each known rank of a replica group."""
+        """Return one entry per rank of a replica group: the log line of that rank's latest commit.
+
+        The entry is None if the rank has not committed yet. A group that has logged nothing gives `[None]`.
+        """
         return [self._last.get(key) for key in self._of if key[0] == replica] or [None]
 
     def newest(self) -> Line | None:
-        """Return the newest committed step of the job, comparing quorum ids first and step numbers second."""
+        """Return the log line of the job's latest committed step, or None if there is none.
+
+        A step can be repeated by a later quorum. The highest quorum id therefore wins, and the step number
+        only breaks ties.
+        """
         return max(self._last.values(), key=lambda line: (line.epoch, line.step), default=None)
 
     def together(self, replicas: Iterable[str], after_quorum: int = 0) -> bool:
@@ -151,7 +182,10 @@ class History:
 
     @property
     def commits_of_all(self) -> list[Line]:
-        """The committed steps of all processes."""
+        """The log lines of all committed steps, from all processes.
+
+        Every rank logs its own line, so the same step usually appears several times.
+        """
         return [line for life in self.lives for line in life.commits]
 
     # -- lineage ---- -----------------------------------------------------------------------------------

@@ -38,12 +38,18 @@ FRESH_S = 2.0
 """A replica group counts as healthy only if it has committed a step within this many seconds."""
 END_S = 40.0
 PATIENCE_S = 90.0
-"""The number of seconds that a group may take to start, join and train, allowing for a busy host."""
+"""How many seconds to wait for a replica group to start, join the job and train.
+
+The limit is generous because the host may be busy.
+"""
 SCRIPT = "train_lm.py"
 
 
 def find_script() -> Path:
-    """Return the path of the training script, either in a clone or among the package's installed data."""
+    """Return the path of `train_lm.py`, the example training script that test jobs run.
+
+    The script is looked up in a clone of the repository first, and then among the installed data files.
+    """
     clone = Path(__file__).resolve().parents[2] / "scripts" / SCRIPT
     installed = Path(sysconfig.get_path("data")) / "share" / "ftkit" / SCRIPT
     for path in (clone, installed):
@@ -56,7 +62,11 @@ def find_script() -> Path:
 
 
 def environment(settings: Mapping[str, object]) -> dict[str, str]:
-    """Return a copy of the environment, with `FTKIT_*` and `ETCDCTL_*` variables replaced by `settings`."""
+    """Return the environment variables for a child process of the test job.
+
+    The user's own `FTKIT_*` and `ETCDCTL_*` variables are removed, because they belong to another job.
+    `settings` is then added in the form of environment variables.
+    """
     clean = {k: v for k, v in child_environment().items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
     return {**clean, **as_variables(settings)}
 
@@ -90,7 +100,10 @@ class Launch:
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Stop the launcher with SIGTERM, or with SIGKILL if necessary. Its children are ended either way."""
+        """Stop the launcher and its child processes.
+
+        SIGTERM is tried first. SIGKILL follows if the launcher does not exit.
+        """
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
             if self._process.poll() is not None:
                 break
@@ -130,11 +143,15 @@ class Setup:
     folder: Path
     """The folder for the job's journals and logs."""
     script: tuple[object, ...]
-    """The Python file and arguments that each rank runs. The script must append to a journal of the job."""
-    takes_orders: bool = True
-    """Whether to run the script under `ftkit.lab.faults.inside`, which injects faults within a step.
+    """The Python file that each rank runs, followed by its arguments.
 
-    If False, the script runs directly, so a broken script can fail early, before torch is imported.
+    The script must log its progress to a JSON Lines file in the job's `journal` folder.
+    """
+    takes_orders: bool = True
+    """Whether faults can be injected in the middle of a step, such as during the backward pass.
+
+    If True, the script runs under the wrapper `ftkit.lab.faults.inside`. If False, the script runs directly.
+    A broken script can then fail early, before torch is imported.
     """
     groups: int = 3
     ranks: int | tuple[int, ...] = 1
@@ -148,7 +165,10 @@ class Setup:
     etcd_servers: int = 1
     etcd_auth: bool = False
     look_s: float = LOOK_S
-    """The seconds between two polls of the journals in `wait`. Polling takes CPU time from the trainers."""
+    """How many seconds `LocalJob.wait` sleeps before it reads the trainers' logs again.
+
+    Frequent reading takes CPU time away from the trainers.
+    """
 
 
 class LocalJob:
@@ -167,7 +187,10 @@ class LocalJob:
             folder.mkdir(parents=True, exist_ok=True)
         self.orders = Orders(setup.folder / "orders")
         self.waiting: set[str] = set()
-        """The groups for which a fault was requested but not injected yet (see `faults.orders`)."""
+        """The replica groups that have been asked to inject a fault into themselves, but have not yet.
+
+        A trainer acts on such a request only in the requested phase of a step (see `faults.orders`).
+        """
         self.history = History()
         self.lasting = Lasting()
         self.trouble = ""
@@ -183,7 +206,7 @@ class LocalJob:
         self._num_launched = 0
         self._ending = False
         self._ends = contextlib.ExitStack()
-        """The cleanup to run after all groups have exited."""
+        """The cleanup actions, such as stopping etcd, that must wait until all groups have exited."""
 
     def __enter__(self) -> Self:
         return self
@@ -224,7 +247,11 @@ class LocalJob:
         self.launches[name] = Launch(words, log=log, settings=settings, wrap=wrap)
 
     def look(self) -> list[Line]:
-        """Read the journals, undo expired faults, restart groups that left, and return the new lines."""
+        """Catch up with the running job, and return the log lines written since the last call.
+
+        This call also undoes temporary faults whose time is up. It restarts any group that has exited
+        cleanly.
+        """
         # Read this first: a group that is no longer waiting has already logged its fault.
         self.waiting = self.orders.waiting()
         lines = self._tail.poll(ended=self._ending and not self._running())
@@ -253,10 +280,10 @@ class LocalJob:
         return not busy and self.history.together(self.names) and self.fit() == set(self.names)
 
     def fit(self) -> set[str]:
-        """Return the names of the healthy replica groups.
+        """Return the names of the replica groups that are currently making progress.
 
-        A group is healthy if each of its ranks has committed a step within the last `FRESH_S` seconds, and
-        after the most recent fault that affected the group.
+        Each rank of such a group has committed a step within the last `FRESH_S` seconds. That commit must be
+        newer than the last fault that affected the group.
         """
         found, fresh = set(), max(self.lasting.over_at, time.monotonic() - FRESH_S)
         for name in self.names:
@@ -281,25 +308,37 @@ class LocalJob:
             raise FtkitError(self.trouble or f"timed out after {limit_s:g} s waiting for {what}")
 
     def gather(self, patience_s: float) -> None:
-        """Wait until all groups train together, and set `trouble` on timeout."""
+        """Wait until all replica groups are committing steps in the same quorum.
+
+        A timeout after `patience_s` seconds raises no error. It is recorded in `trouble` instead.
+        """
         if not self.wait(self.together, patience_s) and not self.trouble:
             self.trouble = f"{', '.join(self.names)} did not train together within {patience_s:g} s"
 
     # -- faults and shutdown ---------------------------------------------------------------------------
 
     def note(self, type: str, **content: object) -> None:
-        """Append a line to the fault journal, which the history checker reads."""
+        """Log an event, such as an injected fault, to `chaos.jsonl`.
+
+        The checks read that file to tell injected failures from real ones.
+        """
         write(self._faults, type, **content)
 
     def victim(self, name: str) -> Victim:
-        """Return the processes of a group that has started, as a target for faults."""
+        """Return a `Victim`, which can send signals to the processes of the replica group `name`.
+
+        The group must have started, because its pid is taken from its log.
+        """
         life = self.history.newest_life(name)
         assert life is not None, "only a group that has started can be a victim"
         pid = life.pid
         return Victim(name, pid, self._faults, lambda: is_trainer(pid, name))
 
     def strike(self, fault: Fault) -> str:
-        """Inject a fault into a group and return a description. A lasting fault is undone later."""
+        """Inject a fault into a replica group, and return a description of the fault.
+
+        A temporary fault, such as a freeze, is undone by a later call of `look`.
+        """
         kind, name = fault.kind, self.names[fault.victim]
         undo = None
         if not TABLE[kind].phase:

@@ -19,11 +19,17 @@ from ftkit.core.model import Version
 
 
 class DataPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's position in its stream of samples, taken from the data loader's state."""
+    """How far a job has advanced through its dataset, copied from the data loader's state.
+
+    The checks use this record to work out which samples the job should have trained on.
+    """
 
     position: int = 0
     holes: tuple[tuple[int, int], ...] = ()
-    """The ranges before `position` that have not been trained on yet."""
+    """The gaps in the samples that were trained on.
+
+    Each gap is a (start, end) range that lies before `position`, but has not been trained on yet.
+    """
     length: int = 0
     """The number of samples in the dataset, or 0 if it was not logged."""
     shuffle: bool = True
@@ -31,14 +37,21 @@ class DataPlace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Line(msgspec.Struct, kw_only=True):
-    """One journal line, with the fields of all line types. `type` determines which fields are meaningful."""
+    """One parsed line of a JSON log.
+
+    All kinds of lines share this class, so most lines use only a few fields. For example, a line whose `type`
+    is "hash" uses `sha256`.
+    """
 
     type: str
     file: str = ""
     number: int = 0
     """The line number within `file`."""
     monotonic: float = 0.0
-    """The time on the monotonic clock that all processes of one host share."""
+    """When the line was written, according to `time.monotonic()`.
+
+    These times can be compared between processes on one host, but not between hosts.
+    """
     replica: str = ""
     rank: int = 0
     """The rank within the replica group."""
@@ -58,9 +71,15 @@ class Line(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
     learnt: float = 0.0
-    """How many inner steps have contributed to the replica's own model (LocalSGD and DiLoCo only)."""
+    """A count of the optimizer steps that this replica's own model reflects.
+
+    Only LocalSGD and DiLoCo log this count. It includes steps that have not been shared with peers yet.
+    """
     shared: float = 0.0
-    """How many inner steps have contributed to the global, averaged model (LocalSGD and DiLoCo only)."""
+    """A count of the optimizer steps that the averaged model of all replicas reflects.
+
+    Only LocalSGD and DiLoCo log this count. `learnt - shared` is the number of steps not yet synchronized.
+    """
     training: int = 0
     """The number of samples in the training set."""
     error: str = ""
@@ -73,10 +92,10 @@ class Line(msgspec.Struct, kw_only=True):
 
     @property
     def state(self) -> Version:
-        """The version (quorum id and step) of the training state that this line refers to.
+        """Identifies the training state that this line is about, by quorum id and step.
 
-        It is meaningful for committed `step` lines, `hash` lines and `end` lines. A negative quorum id marks
-        an invalid state.
+        The value is meaningful only for committed `step` lines, `hash` lines and `end` lines. A negative
+        quorum id marks an invalid state.
         """
         if not self.version:
             return Version(self.epoch, self.step)
@@ -87,9 +106,16 @@ class Line(msgspec.Struct, kw_only=True):
 TOLD = frozenset({"start", "draw", "inner", "step", "event", "hash", "eval", "end"})
 """The types of the lines that a trainer writes."""
 HARM = frozenset({"fault", "over"})
-"""The types of the lines that a fault injector writes: a fault, and the end of the job."""
+"""The values of `Line.type` that the fault injector writes.
+
+"fault" records an injected fault. "over" records that the job has ended.
+"""
 TORN, UNREADABLE = "torn", "unreadable"
-"""The types given to unparsable lines: `TORN` if the writer died mid-line, `UNREADABLE` if corrupt."""
+"""The values of `Line.type` for a line that is not valid JSON or has invalid fields.
+
+`TORN` means that the writer died in the middle of the line, which is harmless. `UNREADABLE` means that the
+line is corrupt.
+"""
 
 
 def _decode(text: bytes) -> Line:
@@ -103,7 +129,7 @@ def _decode(text: bytes) -> Line:
 
 
 class Reader:
-    """An incremental parser for one journal file."""
+    """Parses one JSON log file piece by piece, so that the file can be read while it grows."""
 
     def __init__(self, file: str) -> None:
         self._file = file
@@ -113,7 +139,11 @@ class Reader:
         """The number of bytes read so far."""
 
     def read(self, texts: Iterable[bytes], *, ended: bool = False) -> list[Line]:
-        """Parse raw lines and return the result. `ended` means that no more lines will be written."""
+        """Parse the next raw lines of the file, and return them as `Line` objects.
+
+        Pass `ended=True` if the file will not grow any more. A broken last line then counts as cut short, not
+        as corrupt.
+        """
         found: list[Line] = []
         for text in texts:
             self._number += 1
@@ -134,10 +164,10 @@ class Reader:
         return found
 
     def _forgive(self) -> None:
-        """If the last line could not be parsed, mark it as truncated (`TORN`) instead of corrupt.
+        """Treat a parse error in the last line as harmless, by changing the line's type to `TORN`.
 
-        This is called when the writer has restarted or the run has ended, since the writer may have died
-        mid-line.
+        A process that is killed while writing leaves half a line behind. This method is therefore called when
+        the writer has restarted or the run has ended.
         """
         if self._last.type == UNREADABLE:
             self._last.type = TORN
@@ -151,9 +181,11 @@ class Tail:
         self._readers: dict[Path, Reader] = {}
 
     def poll(self, *, ended: bool = False) -> list[Line]:
-        """Return the new lines, merged by time. Lines of the same file keep their order.
+        """Return the lines that were appended to any of the files since the last call.
 
-        Only complete lines are returned. If all writers have `ended`, an incomplete last line is parsed too.
+        The lines are merged by time, and lines of the same file keep their order. An incomplete last line is
+        normally left for the next call. Pass `ended=True` after all writers have exited, to parse that line
+        too.
         """
         files = []
         for path in sorted(self._folder.glob("*.jsonl")):

@@ -46,7 +46,10 @@ DARK = Colours(text="#9198a1", pace="#4493f8", replica="#2ea043", fault="#f85149
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A fault to draw: its time, its victim (empty if it targets no replica) and its label."""
+    """A fault to show in the chart as a vertical line at the time `at`, with the label `text`.
+
+    `victim` is the name of the replica group that was hit. The name is empty if the fault hit no group.
+    """
 
     at: float
     victim: str
@@ -54,10 +57,10 @@ class Mark:
 
 
 def paces(times: Sequence[float], num: int) -> list[float]:
-    """Divide the run into `num` equal intervals, and return the steps per second in each interval.
+    """Return the training speed, in steps per second, for each of `num` equal slices of the run.
 
-    The run lasts from the first step to the last step. A step counts as even progress over the whole time
-    since the previous step. A pause therefore shows clearly as a low rate.
+    `times` holds the time of each step. Progress is interpolated linearly between two steps. A long pause
+    therefore shows as a low speed.
     """
     edges = np.linspace(times[0], times[-1], num + 1)
     steps: list[float] = np.diff(np.interp(edges, times, range(len(times)))).tolist()
@@ -65,7 +68,10 @@ def paces(times: Sequence[float], num: int) -> list[float]:
 
 
 def presence(steps: Sequence[Line], replica: str) -> list[tuple[float, float]]:
-    """Return the time ranges in which a replica took part in committed steps."""
+    """Return the (start, end) periods during which a replica was contributing to training.
+
+    The chart draws each period as a bar. A gap between two bars shows when the replica was absent.
+    """
     spans: list[tuple[float, float]] = []
     for before, after in itertools.pairwise(steps):
         if replica in after.members:
@@ -75,7 +81,10 @@ def presence(steps: Sequence[Line], replica: str) -> list[tuple[float, float]]:
 
 
 def losses(history: History) -> list[tuple[float, float]]:
-    """Return (commit time, mean loss over replicas) for each step that contributed to the final model."""
+    """Return the points of the loss curve, as (commit time, loss) pairs.
+
+    Each loss is the mean over the replicas. Steps whose result was later lost are left out.
+    """
     logged: dict[tuple[int, int], list[float]] = {}
     for replica in history.replicas:
         for step in history.commits(replica):
@@ -84,7 +93,10 @@ def losses(history: History) -> list[tuple[float, float]]:
 
 
 def evals(history: History) -> list[Line]:
-    """Return the last evaluation of each step, in step order."""
+    """Return the log lines that report a held-out loss, sorted by step.
+
+    Several replicas may evaluate the same step. Only one line per step is kept.
+    """
     found = {line.step: line for replica in history.replicas for line in history.lines(replica, "eval")}
     return [found[step] for step in sorted(found)]
 
@@ -159,7 +171,11 @@ def _pace(times: Sequence[float], num: int, colour: str, history: History) -> li
 def _loss(
     history: History, beside: Sequence[tuple[int, float]], x: Callable[[float], float], colours: Colours
 ) -> list[str]:
-    """Draw the training loss as a line, and held-out losses as dots (this run) and crosses (baseline)."""
+    """Return the SVG elements of the loss plot.
+
+    The training loss is a line. The held-out losses of this run are dots, and those of the baseline are
+    crosses.
+    """
     logged = sorted((at, loss) for at, loss in losses(history) if math.isfinite(loss))
     if not logged:
         return []
@@ -190,7 +206,10 @@ def _loss(
 
 
 def _mark(mark: Mark, x: float, until: float, number: int, total: int, colour: str) -> str:
-    """Draw a labelled vertical line for a fault, from the top of the chart to the victim's lane."""
+    """Return the SVG for one fault: a vertical line with a label.
+
+    The line runs from the top of the chart down to the row of the replica that was hit.
+    """
     # Put the label on the side that has room.
     side, anchor = (5, "start") if x < 0.7 * WIDTH else (-5, "end")
     # Alternate between two rows, so that the labels of nearby faults do not overlap.

@@ -31,7 +31,10 @@ def children_of(pid: int) -> list[int]:
 
 
 def keepers_of(pid: int) -> list[int]:
-    """Return the pids of the running keepers that a trainer has started."""
+    """Return the pids of the keeper processes that the trainer `pid` has started.
+
+    A keeper is the helper process that talks to etcd on behalf of a replica group.
+    """
     return [child for child in children_of(pid) if "ftkit.keeper" in _texts(child, "cmdline")]
 
 
@@ -72,7 +75,10 @@ class Victim:
     """The pid of the trainer with group rank 0."""
     journal: Path | None
     is_meant: Callable[[], bool]
-    """A function that verifies that `pid` still belongs to this replica group."""
+    """A function that returns True if `pid` is still a process of this replica group.
+
+    The operating system reuses pids. Without this check, a signal could hit an unrelated process.
+    """
 
     def strike(self, kind: str, chance: float = 0.0) -> Undo | None:
         """Inject a signal-based fault, such as a kill or a freeze, into this replica group.

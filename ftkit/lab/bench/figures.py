@@ -23,7 +23,10 @@ Progress = Callable[[str], None]
 """A callback that reports the progress of a benchmark to the user."""
 
 _BYTES_SENT = 200
-"""The offset of `tcpi_bytes_sent` in Linux's `struct tcp_info` (since Linux 4.19)."""
+"""Where to find the number of sent bytes in a socket's `TCP_INFO` data.
+
+This is the byte offset of `tcpi_bytes_sent` in `struct tcp_info`. Linux has had the field since 4.19.
+"""
 
 
 def write_flags(**flags: object) -> str:
@@ -52,7 +55,11 @@ def spread(values: Sequence[float]) -> list[float]:
 
 
 def compare(plain: str, pairs_ms: Sequence[tuple[float, float]]) -> Row:
-    """Summarize pairs of (baseline, ftkit) step times. `plain` is the name of the baseline."""
+    """Compute how much slower a step is with ftkit, both in milliseconds and as a ratio.
+
+    Each pair in `pairs_ms` is (step time without ftkit, step time with ftkit). `plain` names the baseline in
+    the result keys, for example "ddp".
+    """
     extra, ratio = [kit - own for own, kit in pairs_ms], [kit / own for own, kit in pairs_ms]
     return {
         f"{plain}_p50_ms": median([own for own, _ in pairs_ms]),
@@ -82,7 +89,10 @@ def as_text(result: Row) -> str:
 
 
 def etcd_requests(url: str) -> Counter[str]:
-    """Count the requests that an etcd server has handled, by method. Streams are not counted."""
+    """Return how many requests an etcd server has handled so far, keyed by gRPC method.
+
+    The numbers come from the server's metrics page. Streaming calls, such as watches, are not counted.
+    """
     with urllib.request.urlopen(f"{url}/metrics", timeout=5) as answer:
         text = answer.read().decode()
     counts = Counter[str]()

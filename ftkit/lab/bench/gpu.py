@@ -1,7 +1,9 @@
 """`ftkit bench gpu`: check that ftkit works on the GPUs of this host, and measure its overhead.
 
-For replicas of one rank (DDP) and of two ranks (HSDP), it measures the step time against plain torch, the
-pause after a kill during a backward pass, and the device-to-device state transfer to the restarted replica.
+The benchmark runs DDP with one rank per replica, and HSDP with two. It first compares the step time with
+plain torch. It then kills a replica during a backward pass, and measures how long the other replicas pause.
+Finally, it times the device-to-device copy of the state to the restarted replica.
+
 The same benchmark also runs on CPUs.
 """
 

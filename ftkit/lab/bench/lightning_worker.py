@@ -26,7 +26,10 @@ WARM = 20
 
 
 class _Place(LightningEnvironment):  # type: ignore[misc]  # mypy cannot see Lightning's types
-    """A cluster environment that gives Lightning the rank of this externally started process."""
+    """Tells Lightning the rank of this process and the port for the rendezvous.
+
+    The benchmark starts the processes itself, so Lightning must not start any.
+    """
 
     creates_processes_externally = True
 

@@ -27,11 +27,14 @@ from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
 from ftkit.lab.journal import Line
 
 PARAMETERS = 4 * (1024 * 1024 + 1024)
-"""The model size in parameters (16.8 MB). `local_worker` measures DDP's traffic at the same size."""
+"""The number of parameters of the benchmark's model, which take 16.8 MB.
+
+`local_worker` measures DDP's network traffic with a model of the same size, so the results are comparable.
+"""
 ROUNDS = 4
-"""The number of rounds over which the time per inner step is averaged."""
+"""How many DiLoCo synchronizations a measurement of the average step time should span."""
 Cost = tuple[float, float]
-"""The cost of an inner step, as (seconds, bytes sent)."""
+"""What one local optimizer step of DiLoCo costs on average, as (seconds, bytes sent)."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
@@ -78,10 +81,10 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _measure_speeds(args: Namespace, progress: Progress) -> Row:
-    """Train groups of different speeds together, to check that slow groups do not delay a fast one.
+    """Check that slow replica groups do not slow down a fast group.
 
-    One step of a group takes `period_ms / speed` milliseconds. No group waits for the other groups, because
-    `fragment_sync_delay` is None.
+    The fastest group is timed alone, and then together with the other groups. A step takes `period_ms /
+    speed` milliseconds. The groups do not wait for each other, because `fragment_sync_delay` is None.
     """
     args.groups, args.quantize = len(args.speeds), None
     fastest = args.speeds.index(max(args.speeds))
@@ -104,7 +107,11 @@ class LocalTraining(LocalJob):
     """A test job that trains with DiLoCo, with methods to time its synchronization rounds."""
 
     def __init__(self, name: str, args: Namespace) -> None:
-        """Prepare the job without starting it. With `speeds`, the groups do not wait for each other."""
+        """Prepare the job without starting it.
+
+        `args.speeds` optionally gives each replica group its own speed. The groups then do not wait for each
+        other.
+        """
         folder, speeds = Path(name), args.speeds or ()
         self._interval_s = args.sync_every * args.period_ms / 1e3 / min(speeds, default=1.0)
         flags = write_flags(
@@ -137,7 +144,11 @@ class LocalTraining(LocalJob):
         ]
 
     def wait_rounds(self, names: Sequence[str], num: int, since: float, members: int) -> None:
-        """Wait until each of these groups has completed `num` rounds."""
+        """Wait until each group in `names` has completed `num` DiLoCo synchronizations.
+
+        Only synchronizations after the time `since` count. Exactly `members` groups must have taken part in
+        each.
+        """
         self.wait_for(
             lambda: all(len(self.rounds(name, since, members)) >= num for name in names),
             f"{', '.join(names)} to average as {members} groups",
@@ -145,9 +156,10 @@ class LocalTraining(LocalJob):
         )
 
     def alone_and_together(self, first: str, progress: Progress) -> tuple[Cost, list[Cost]]:
-        """Measure the cost per inner step with only the group `first` running, and then with all groups.
+        """Measure the time and network traffic per optimizer step, first for one group and then for all.
 
-        Return the cost for `first` alone, and a list with the cost for each group when all train together.
+        The replica group `first` starts alone, and the other groups join later. Return the cost for `first`
+        alone, and a list with the cost for each group in the full job.
         """
         self.start_etcd()
         self.launch(first, self.etcd.urls)

@@ -34,7 +34,10 @@ FAULTS = {
     "stop": "freeze-trainer",
     "leave": "drain",
 }
-"""The fault kind that implements each value of `--failure`. `trial` handles "hang" separately."""
+"""Maps each value of the `--failure` option to a fault kind in `ftkit.lab.faults.kinds`.
+
+"hang" is missing because `trial` injects that fault itself.
+"""
 FOR_GOOD_S = 1e6
 
 
@@ -133,19 +136,29 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
 
 
 def wait_commits(job: LocalJob, names: Sequence[str], num: int, since: float, members: int) -> None:
-    """Wait until each of these groups has committed `num` steps in a quorum of `members` groups."""
+    """Wait until each group in `names` has committed `num` steps after the time `since`.
+
+    A step counts only if exactly `members` groups took part.
+    """
     what = f"{', '.join(names)} to train as {members} groups"
     job.wait_for(lambda: all(len(commits(job, name, since, members)) >= num for name in names), what)
 
 
 def commits(job: LocalJob, name: str, since: float, members: int) -> list[float]:
-    """Return the times after `since` at which a group committed in a quorum of `members` groups."""
+    """Return the times at which the replica group `name` committed steps after the time `since`.
+
+    A step counts only if exactly `members` groups took part. This separates the steps without a failed group
+    from the steps with all groups.
+    """
     steps = job.history.commits(name)
     return [step.monotonic for step in steps if step.monotonic > since and len(step.members) == members]
 
 
 def _longest_pause(job: LocalJob, name: str, since: float, until: float) -> float:
-    """Return a group's longest pause between commits that overlaps the given time range."""
+    """Return the longest time that the replica group `name` waited for a commit, in seconds.
+
+    Only waits that overlap the period from `since` to `until` are considered.
+    """
     mine = [pause for pause in pauses(job.history) if pause.replica == name]
     return max(pause.seconds for pause in mine if pause.until > since and pause.since < until)
 

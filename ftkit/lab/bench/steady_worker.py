@@ -21,7 +21,10 @@ from ftkit.lab.bench.figures import etcd_requests, read_flags
 from ftkit.lab.bench.trainer import Net, stepper, wrap
 
 LOOK_S = 0.05
-"""The polling interval of a waiting worker, which is long so that it does not disturb the measurement."""
+"""How many seconds a worker sleeps before it checks again whether its turn has come.
+
+The other job is being timed meanwhile. Frequent checks would disturb that measurement.
+"""
 
 
 def main() -> None:

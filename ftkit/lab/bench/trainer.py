@@ -26,9 +26,10 @@ WARM_UP = 10
 
 
 def open_journal(folder: str, manager: ftkit.Manager) -> Callable[..., None]:
-    """Write the `start` line of this replica's journal, and return a function that appends lines.
+    """Start this replica's JSON log, and return a function that appends a line to the log.
 
-    The `start` line carries the creation time of the process, so that timings include importing torch.
+    The first line is dated back to the creation of the process. Measured restart times therefore include
+    importing torch.
     """
     path = Path(folder, f"{manager.replica_id}.0.jsonl")
     ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
@@ -39,7 +40,7 @@ def open_journal(folder: str, manager: ftkit.Manager) -> Callable[..., None]:
 
 
 def place_of(manager: ftkit.Manager) -> dict[str, Any]:
-    """Return the journal fields that identify the step that just ended."""
+    """Return the current quorum id, step number and quorum members, to be logged after a step."""
     return {"epoch": manager.quorum_id, "step": manager.current_step(), "members": manager.members()}
 
 
@@ -55,9 +56,10 @@ class Net(nn.Sequential):
 
 
 def place(device: str, number: int, total: int) -> torch.device:
-    """Select and return the device of a global rank, assigning the GPUs round-robin.
+    """Choose the device for the global rank `number`, out of `total` ranks.
 
-    NCCL rejects two ranks on one GPU, unless each rank appears to be on a different host.
+    GPUs are assigned round-robin, so ranks may have to share a GPU. NCCL normally rejects that. Each rank
+    then gets its own `NCCL_HOSTID`, so that the ranks appear to be on different hosts.
     """
     if device == "cpu":
         return torch.device("cpu")

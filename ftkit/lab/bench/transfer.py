@@ -34,7 +34,10 @@ This covers two processes that have imported torch, and buffers for data that is
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Transfer a state of each size (in MiB) `reps` times with each method, after one warm-up transfer."""
+    """Time each way of transferring a training state, for each size in `args.sizes` (in MiB).
+
+    Every combination runs once to warm up. It is then measured `args.reps` times.
+    """
     results: list[Row] = []
     notes: list[str] = []
     methods = list(OURS)
@@ -61,7 +64,11 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 class Turn(NamedTuple):
-    """The time and memory used by the three phases of one transfer: publish, receive and withdraw."""
+    """The time and memory that one transfer used.
+
+    A transfer has three phases. The sender makes the state available, the receiver downloads the state, and
+    the sender stops serving the state.
+    """
 
     opened: Spent
     received: Spent

@@ -24,7 +24,11 @@ JOINERS_MIB: Final = 64
 
 
 def measure_bytes() -> list[Row]:
-    """Return one row per scenario with what the source sent, in bytes and as a multiple of the state size."""
+    """Run the scenarios, and return one row of results for each.
+
+    A row gives the bytes that the sender sent. It also gives that number divided by the size of the state,
+    which is ideally 1.
+    """
     return [_views("http"), _views("gloo"), _joiners()]
 
 

@@ -32,7 +32,10 @@ class Spent(NamedTuple):
     seconds: float
     cpu_s: float
     extra_bytes: int | None
-    """The peak additional memory, or None where it cannot be measured."""
+    """How far the memory usage rose above its starting level at the peak, in bytes.
+
+    The value is None if the system does not allow this measurement.
+    """
 
 
 def memory(field: str) -> int:
@@ -61,12 +64,19 @@ class Stopwatch:
 
 @functools.cache
 def way(name: str) -> Way:
-    """Return a transfer method by name. It is cached, so that every round uses the same instance."""
+    """Return the (offer, fetch) functions of the transfer method `name`.
+
+    The result is cached, so that repeated transfers use the same transport.
+    """
     return WAYS[name]()
 
 
 def _end_with_parent() -> None:
-    """Make this process exit when the benchmark is killed; nothing else would free its large state."""
+    """Start a thread that ends this process when the parent process dies.
+
+    This process holds large tensors. Without the thread, killing the benchmark would leave that memory in
+    use.
+    """
 
     def wait() -> None:
         parent = multiprocessing.parent_process()
@@ -122,7 +132,10 @@ class Holder:
 
 
 class Side(BaseManager):
-    """A child process that acts as the sender or the receiver, controlled through proxy objects."""
+    """The process that runs either the sender or the receiver of the benchmark.
+
+    This is a `multiprocessing` manager. The benchmark calls methods in the process through proxy objects.
+    """
 
     hold: Any
     """A method that creates a `Holder` in the process and returns a proxy for it."""

@@ -90,7 +90,11 @@ def memcpy() -> Way:
     ones = functools.cache(torch.ones)
 
     def fetch(_: str, state: State, __: str) -> None:
-        """Copy from a buffer that is larger than the CPU caches and is reused in every round."""
+        """Fill the tensors by copying from a local buffer.
+
+        The buffer is larger than the CPU caches, so the copy runs at the speed of main memory. Every
+        repetition reuses the buffer.
+        """
         length = next(iter(state.values())).numel()  # All tensors have the same length.
         rows = ones(min(len(state), max(1, PIECE // 4 // length)), length)
         for number, tensor in enumerate(state.values()):
@@ -109,10 +113,11 @@ def _shared(same_host: bool) -> HTTPTransport:
 
 
 def http(*, same_host: bool = False, snapshot: bool = False) -> Way:
-    """Return a method that uses ftkit's HTTP transport, receiving in place and verifying every chunk.
+    """Return the (offer, fetch) functions for ftkit's HTTP transport.
 
-    With `same_host`, the receiver reads the source's memory instead of a socket. With `snapshot`, the source
-    copies the state first and serves the copy.
+    The receiver writes directly into its existing tensors, and verifies every chunk. With `same_host`, the
+    receiver reads the sender's memory instead of a socket. With `snapshot`, the sender copies the state first
+    and serves the copy.
     """
 
     @contextmanager
@@ -141,9 +146,10 @@ def join_gloo(transport: DistributedTransport, store: Store, rank: int, devices:
 
 
 def gloo(devices: int) -> Way:
-    """Return a method that uses ftkit's transport over a gloo group, in place and without checksums.
+    """Return the (offer, fetch) functions for ftkit's transport over a gloo process group.
 
-    The group is formed in the first round, which is not measured.
+    The receiver writes directly into its existing tensors, without checksums. The process group is created
+    during the warm-up transfer, which is not measured.
     """
     transport = DistributedTransport(token="bench", same_host=False)
     stores: list[TCPStore] = []
@@ -195,7 +201,10 @@ def torchft(chunks: int) -> Way:
 
 
 def torchft_gloo() -> Way:
-    """Return a method that uses torchft's transport over a gloo group, in place and without checksums."""
+    """Return the (offer, fetch) functions for torchft's transport over a gloo process group.
+
+    The receiver writes directly into its existing tensors, without checksums.
+    """
     groups: Any = importlib.import_module("torchft.process_group")
     theirs: Any = importlib.import_module("torchft.checkpointing.pg_transport")
     limit, held, stores = timedelta(seconds=LIMIT_S), State(), list[TCPStore]()

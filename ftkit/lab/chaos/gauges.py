@@ -15,7 +15,10 @@ _PAGE_KIB = 4
 
 
 class Growth(msgspec.Struct, frozen=True, kw_only=True):
-    """The growth of a process's resource usage between its first reading after startup and its last."""
+    """How many file descriptors, threads and KiB of memory one process has gained.
+
+    The values compare the latest measurement with the first measurement after startup.
+    """
 
     name: str
     pid: int
@@ -26,10 +29,17 @@ class Growth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Gauges:
-    """A tracker of how the resource usage of each process has grown."""
+    """Watches processes for leaks of file descriptors, threads and memory.
+
+    Call `look` periodically for each process. `growth` then reports how much each process has gained.
+    """
 
     def __init__(self, settle_s: float = 15.0) -> None:
-        """Create a tracker that ignores each process's first `settle_s` seconds, while it is starting up."""
+        """Start with no measurements.
+
+        A process naturally allocates resources while it starts up. Its first `settle_s` seconds are therefore
+        ignored.
+        """
         self._settle_s = settle_s
         self._since: dict[int, float] = {}
         self._first: dict[int, tuple[float, dict[str, int]]] = {}
@@ -54,11 +64,18 @@ MOST = {"descriptors": 20, "threads": 10, "rss_kib": 64 * 1024}
 The limits leave room for the resources that a recovery holds temporarily.
 """
 MOST_ETCD_BYTES = 8_000_000
-"""The allowed growth of etcd's database, which holds quorums, statistics and their uncompacted history."""
+"""How many bytes etcd's database may grow before the growth is reported as a leak.
+
+Some growth is normal. etcd keeps old versions of the quorums and statistics until it is compacted.
+"""
 
 
 def leaks(growth: Sequence[Growth], etcd_bytes: Sequence[int]) -> list[str]:
-    """Describe each process or etcd database that grew too much. `etcd_bytes` is in chronological order."""
+    """Return one message for each suspected resource leak.
+
+    `growth` has the measurements of the processes. `etcd_bytes` has the sizes of etcd's database, oldest
+    first.
+    """
     found = [
         f"{g.name} (pid {g.pid}) has grown by {getattr(g, what)} {what} in {g.seconds:.0f} s"
         for g in growth

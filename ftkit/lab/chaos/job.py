@@ -19,15 +19,18 @@ from ftkit.lab.journal import Line
 from ftkit.lab.processes import keepers_of
 
 ETCD = "etcd"
-"""The name that is used instead of a replica name when a fault targets etcd or all groups.
+"""A stand-in for the name of the targeted replica, for faults that have no single target.
 
-The simulated host that runs etcd and the etcd proxies has the same name.
+Such faults hit etcd or all groups. The simulated host that runs etcd and its proxies also has this name.
 """
 GAUGE_EVERY_S = 5.0
 
 
 def trainer(folder: Path, step_time_s: float, sync_every: int | None = None) -> tuple[object, ...]:
-    """Return the command that each rank runs to train a small model, locally if `sync_every` is set."""
+    """Return the script and arguments that each rank runs to train a small language model.
+
+    With `sync_every`, the replicas train independently and synchronize only once in that many steps.
+    """
     return (
         *(find_script(), "--width", 32, "--layers", 1, "--context", 32, "--batch-size", 4),
         *("--steps", 10_000_000, "--decay-steps", 10_000, "--eval-every", 0, "--hash-every", 1),
@@ -50,7 +53,10 @@ class ChaosJob(LocalJob):
         self.gauges = Gauges()
         self._machines = Machines((ETCD, *self.names), **link) if machines else None
         self._ways: dict[str, Proxy] = {}
-        """The proxy through which each group reaches etcd."""
+        """One TCP proxy per replica group, placed between that group and etcd.
+
+        Separate proxies let a network fault hit one group only.
+        """
         self._next_reading = 0.0
 
     def start(self) -> None:
@@ -79,7 +85,11 @@ class ChaosJob(LocalJob):
             self.launch(name, self._ways[name].urls, wrap=wrap, bind=address, advertise=address)
 
     def look(self) -> list[Line]:
-        """Poll the job, and periodically record the resource usage of its processes."""
+        """Read the new log lines and return them, like `LocalJob.look`.
+
+        Every `GAUGE_EVERY_S` seconds, also measure the resource usage of the job's processes, to detect
+        leaks.
+        """
         lines, now = super().look(), time.monotonic()
         if now >= self._next_reading:
             self._next_reading = now + GAUGE_EVERY_S
@@ -113,7 +123,10 @@ class ChaosJob(LocalJob):
         return ETCD if fault.victim < 0 else self.names[fault.victim]
 
     def strike(self, fault: Fault) -> str:
-        """Inject a fault and return a description. A lasting fault is undone later."""
+        """Inject a fault of any kind, and return a description of the fault.
+
+        A temporary fault, such as a network partition, is undone by a later call of `look`.
+        """
         kind, name = fault.kind, self.name_of(fault)
         if TABLE[kind].act:
             return super().strike(fault)

@@ -27,30 +27,38 @@ from ftkit.lab.journal import write
 from ftkit.lab.processes import Victim, keepers_of, variables_of
 
 STEADY_S = 1.0
-"""Recovery counts as complete once a quorum has included all live replicas for this many seconds."""
+"""How many seconds a quorum must include all live replicas before the job counts as recovered.
+
+Most faults wait for that recovery before they are injected.
+"""
 
 
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot of the job's membership from etcd, including which members this host can target."""
+    """The replicas that belong to a job at one moment, as read from etcd.
+
+    Faults can only reach replicas on this host, so the roster also records which replicas are out of reach.
+    """
 
     members: tuple[Record, ...] = ()
     """The member records, sorted by name."""
     why_not: dict[str, str] = {}
-    """For each replica into which no fault can be injected, the reason, keyed by replica id.
+    """The replicas that faults cannot reach, as a dict from replica id to reason.
 
-    The replicas that are not listed run on this host, and their processes have been verified.
+    A typical reason is that the replica runs on another host. All other replicas run on this host, and their
+    processes have been verified.
     """
     epoch: Quorum = Quorum(id=0, seats=())
     """The current quorum. An id of 0 means that there is none."""
     committed: frozenset[object] = frozenset()
-    """The incarnations (ids of process instances) that have committed a step in the current quorum.
+    """The replicas that have committed a step in the current quorum.
 
-    The set comes from periodically published statistics, so it lags by a few seconds.
+    Each entry is an incarnation: an id that changes whenever the replica restarts. The set comes from
+    periodically published statistics, so it lags by a few seconds.
     """
 
     @property
     def training(self) -> set[str]:
-        """The live members that are in the quorum."""
+        """The ids of the replicas that are alive and belong to the current quorum."""
         return {m.replica_id for m in self.members if self.epoch.names(m.replica_id, m.incarnation)}
 
     @property
@@ -68,12 +76,15 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def targets(self) -> list[Record]:
-        """The members that faults may target."""
+        """The replicas into which faults can be injected: those with a verified process on this host."""
         return [member for member in self.members if member.replica_id not in self.why_not]
 
     @property
     def settled(self) -> bool:
-        """Whether the quorum consists of exactly the live members."""
+        """Whether nobody is joining or leaving.
+
+        Every live replica is then in the quorum, and every replica in the quorum is alive.
+        """
         return 0 < len(self.epoch.seats) == len(self.members) == len(self.training)
 
 
@@ -110,14 +121,24 @@ def why_not(member: Record, job: str) -> str:
 
 @dataclass
 class Live:
-    """A running job and the faults that are active in it."""
+    """Injects faults into a job that another program has started.
+
+    This object finds the job's processes through etcd. It also tracks temporary faults, in order to undo
+    them.
+    """
 
     etcd: Etcd
     job: str
     keep: int = 1
-    """The minimum number of members that must hold the state and keep training after a fault."""
+    """How many replicas a fault must leave running with the latest training state.
+
+    A fault that would leave fewer replicas has to wait.
+    """
     journal: Path | None = None
-    """The file to which a line is appended for each fault, for `ftkit verify`."""
+    """The JSON log in which each injected fault is recorded, or None.
+
+    `ftkit verify` uses this log to tell injected failures from real ones.
+    """
     roster: Roster = field(default_factory=Roster)
     lasting: Lasting = field(default_factory=Lasting)
     trouble: str = ""
@@ -128,7 +149,11 @@ class Live:
     _settled: tuple[int, float] = (0, 0.0)
 
     def look(self) -> Roster:
-        """Undo expired faults and return the job's roster, or the last known one if etcd is unavailable."""
+        """Read the job's current membership from etcd, and return it.
+
+        If etcd is unavailable, return the last known membership. This call also undoes temporary faults whose
+        time is up.
+        """
         self.lasting.take_back()
         with contextlib.suppress(EtcdError):
             self.roster = look(self.etcd, self.job)

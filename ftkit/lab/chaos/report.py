@@ -28,10 +28,13 @@ class ChaosReport(msgspec.Struct, kw_only=True):
     seconds: float
     num_skipped: int
     begun: float
-    """The time at which the fault plan started, on the same clock as `strikes`."""
+    """The value of `time.monotonic()` when the fault plan started. `strikes` uses the same clock."""
     strikes: list[Strike]
     commits: list[float]
-    """The commit time of each step that contributed to the final model, in seconds after `begun`."""
+    """When each training step was committed, in seconds after `begun`.
+
+    Steps whose result was later lost are left out.
+    """
     growth: list[Growth]
     etcd_bytes: list[int]
     """The size of etcd's database before the first fault and after the last."""

@@ -31,9 +31,10 @@ def play(
     max_pause_s: float,
     min_goodput: float,
 ) -> ChaosReport:
-    """Run a job, inject faults for `seconds` seconds, stop the job, and return the checked result.
+    """Run a job, inject faults for `seconds` seconds, stop the job, and check its logs.
 
-    Goodput is relative to the job's speed during the `calm_s` fault-free seconds before the first fault.
+    The job first runs for `calm_s` seconds without faults, to measure its normal speed. The reported goodput
+    is the speed under faults divided by that normal speed.
     """
     with job:
         job.start()

@@ -26,7 +26,11 @@ def open_display(out: TextIO, now: float) -> Display:
 
 
 class Narrator:
-    """A converter from journal lines to the progress messages of the demo. Each event is reported once."""
+    """Turns the trainers' log lines into the messages that the demo prints.
+
+    Several replicas log the same quorum, so this object remembers what it has announced. Each event is
+    reported once.
+    """
 
     def __init__(self) -> None:
         self._quorum = 0

@@ -1,8 +1,9 @@
-"""Measure the cost of a fault: when the survivors detected it and resumed, and when the victim rejoined.
+"""Measure from the logs how quickly a job recovered from a fault.
 
-The victim is the replica group that the fault targeted; the survivors are all other groups. These are pure
-functions of the history and the fault. All times come from the monotonic clock that the processes of one host
-share.
+The "victim" is the replica group that the fault hit, and the "survivors" are all other groups. The
+measurements show when the survivors noticed the fault, when training resumed, and when the victim rejoined.
+
+These are pure functions. All times come from the monotonic clock that the processes of one host share.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int
     """The id of the quorum that was running at the time of the fault."""
     thawed_at: float | None = None
-    """The time at which SIGCONT was sent."""
+    """When the frozen replica group was resumed with SIGCONT, or None if that did not happen."""
 
 
 class Return(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,23 +65,30 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     fault: Incident
     survivors: tuple[str, ...]
     detected_ms: float | None
-    """The time at which the first surviving replica aborted the collectives of the current quorum."""
+    """When the first surviving replica noticed the fault and aborted its collectives."""
     aborted_ms: float | None
-    """The time by which no surviving replica had a collective of the old quorum in flight.
+    """When the last surviving replica was done with the collectives of the old quorum.
 
-    Each survivor had either aborted its collectives, or finished them and requested the next quorum.
+    A replica is done once it has aborted those collectives. A replica is also done if it finished them and
+    requested the next quorum.
     """
     epoch_ms: float | None
-    """The time at which the first survivor received the next quorum."""
+    """When the first surviving replica learned the membership of the next quorum."""
     configured_ms: float | None
-    """The time at which all survivors had completed the rendezvous of the next quorum."""
+    """When the last surviving replica had set up its process group for the next quorum."""
     first_commit_ms: float | None
     """The time at which all survivors had committed a step in the next quorum."""
     epoch: int | None
     pause_ms: dict[str, float]
-    """For each survivor, the time from its last commit in the old quorum to its first in the new one."""
+    """How long training stalled on each surviving replica, keyed by replica name.
+
+    The stall begins with the last commit in the old quorum. It ends with the first commit in the new quorum.
+    """
     repeated_steps: int
-    """The largest number of steps that any one surviving replica had to retry after a failed commit."""
+    """How many failed steps had to be retried because of the fault.
+
+    The steps are counted for each surviving replica, and this is the highest count.
+    """
     back: Return | None
 
     @property
@@ -108,7 +116,10 @@ def incidents(history: History) -> list[Incident]:
 
 
 def measure(history: History, fault: Incident) -> Recovery:
-    """Return the timeline of the recovery from a fault, as far as the history shows it."""
+    """Measure from the logs how the job recovered from one fault.
+
+    The recovery may still be incomplete. Stages that have not been logged are None in the result.
+    """
     survivors = tuple(r for r in history.replicas if r != fault.victim)
     gaps = {r: gap for r in survivors if (gap := _across(history.commits(r), fault.epoch)) is not None}
     whole = bool(survivors) and len(gaps) == len(survivors)
@@ -188,7 +199,11 @@ def _across(steps: list[Line], quorum_id: int) -> tuple[Line, Line] | None:
 
 
 def _pause_ms(history: History, replica: str, before: Line, after: Line) -> float:
-    """Return a replica's longest pause between two commits. Inner steps of local training count as steps."""
+    """Return how many milliseconds a replica stalled between the commits `before` and `after`.
+
+    Normally, this is the time between the two commits. With LocalSGD or DiLoCo, a replica keeps taking
+    optimizer steps between commits. The result is then the longest gap between two such steps.
+    """
     inner = [line.monotonic for line in history.lines(replica, "inner")]
     gaps = [b - a for a, b in itertools.pairwise(inner) if b > before.monotonic and a < after.monotonic]
     return round(1000 * max(gaps, default=after.monotonic - before.monotonic), 1)

@@ -19,7 +19,7 @@ from ftkit.lab.picture import DARK, LIGHT, Mark, as_svg, evals, losses, num_step
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
-    """One claim that the demo checks, and whether it held."""
+    """One line of the demo's final checklist, such as "the model learns", and whether it was true."""
 
     name: str
     ok: bool
@@ -27,13 +27,19 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def proven(name: str, outcome: Outcome) -> Claim:
-    """Convert the result of a check on the journals into a `Claim` that the demo shows as `name`."""
+    """Turn the result of a log check into a line of the demo's final checklist.
+
+    The line is titled `name`. It shows the first violation, or else how much data was checked.
+    """
     detail = outcome.violations[0].text if outcome.violations else outcome.looked_at
     return Claim(name=name, ok=outcome.ok, detail=detail)
 
 
 def recovered(recoveries: Sequence[Recovery]) -> Claim:
-    """Check that after each fault the survivors resumed training and the victim rejoined."""
+    """Check that the job recovered from every fault.
+
+    The other replica groups must have resumed training. The group that was hit must have rejoined.
+    """
     name = "the job survives each fault"
     for r in recoveries:
         if r.first_commit_ms is None or r.back is None:
@@ -69,16 +75,27 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
     held_out: tuple[tuple[int, float], ...]
     """The (step, loss) pairs measured on held-out text."""
     data_parallel: tuple[tuple[int, float], ...] = ()
-    """With local training, the held-out losses of a data parallel baseline on the same number of samples."""
+    """The (step, held-out loss) pairs of an ordinary data parallel run, for comparison.
+
+    This field is filled only if the demo trains with DiLoCo. Both runs see the same number of samples.
+    """
     ends: dict[str, str]
     """The state version (quorum id and step) that each replica had when it left the job."""
     picture: str
-    """The path of the chart of throughput, loss and participation. A dark variant is in the same folder."""
+    """The path of the SVG chart of the run.
+
+    The chart shows the training speed, the loss, and when each replica took part. A version for dark
+    backgrounds is in the same folder.
+    """
     folder: str
 
 
 def usual_step_s(history: History) -> float | None:
-    """Return the median time between two commits within one quorum."""
+    """Return how many seconds a step normally takes, or None if there are too few steps.
+
+    The result is the median time between two commits. Intervals that span a change of quorum or a restart are
+    left out.
+    """
     gaps = [
         after.monotonic - before.monotonic
         for replica in history.replicas

@@ -30,7 +30,10 @@ def stage(
     freeze: bool = True,
     local: bool = False,
 ) -> list[Fault]:
-    """Return the faults of a demo. The seed picks times and victims; each fault hits a different group."""
+    """Plan the faults of the demo, which by default are one kill and one freeze.
+
+    The seed decides when each fault happens and which replica group it hits. No group is hit twice.
+    """
     rng = random.Random(seed)
     at, faults = 0.0, []
     kinds = ["kill-in-round" if local else "kill"] * kill + ["freeze"] * freeze
@@ -50,7 +53,10 @@ class ShownJob(LocalJob):
         self._display = display
         self._narrator = Narrator()
         self._apart_at = 0.0
-        """The last time at which the groups were not all training together."""
+        """The last time at which the job was seen still starting up or recovering.
+
+        The next fault waits until `CALM_S` seconds after this time.
+        """
 
     def look(self) -> list[Line]:
         """Poll the job, display the new events, and return the new journal lines."""

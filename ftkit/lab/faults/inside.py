@@ -41,11 +41,18 @@ SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 
 
 class Injected(RuntimeError):
-    """The exception that simulates a bug inside a trainer. Do not catch this class specifically."""
+    """The exception that a trainer raises on request, to simulate a bug in the training script.
+
+    Do not catch this class specifically. The exception must be treated like any real bug.
+    """
 
 
 class Saboteur:
-    """A fault injector that runs inside a trainer process and injects the faults requested for it."""
+    """Makes a trainer process fail on request, at a chosen point of a training step.
+
+    This object lives in the trainer and watches the step through hooks. For example, it can kill the process
+    during the backward pass.
+    """
 
     def __init__(self, orders: Orders, replica: str, journal: Path | None) -> None:
         """Create an injector that logs each fault to `journal`, for the history checker."""
@@ -89,10 +96,10 @@ class Saboteur:
             self.enter("forward")
 
     def _hook_parameters(self, module: torch.nn.Module, *_: object) -> None:
-        """Register gradient hooks on a module's parameters after its forward pass.
+        """Register a gradient hook on each parameter of a module, to detect the backward pass.
 
-        Before the forward pass, an FSDP2 module holds only sharded parameters, whose hooks autograd never
-        calls.
+        This must happen after the module's forward pass. Before that, an FSDP2 module holds only sharded
+        parameters. Autograd never calls the hooks of sharded parameters.
         """
         for parameter in module.parameters(recurse=False):
             if id(parameter) not in self._hooked and parameter.requires_grad:
@@ -100,7 +107,11 @@ class Saboteur:
                 parameter.register_hook(self._backward)  # type: ignore[no-untyped-call]
 
     def _backward(self, gradient: torch.Tensor) -> torch.Tensor | None:
-        """Corrupt a gradient before it is accumulated and averaged, if such a fault has been requested."""
+        """Handle a gradient during the backward pass, and inject any fault requested for that phase.
+
+        For a NaN or a bit flip, return a corrupted copy of the gradient. The corruption happens before
+        gradients are accumulated and averaged.
+        """
         order = self.enter("backward")
         if order is None or order.act not in ("nan", "flip-bit"):
             return None
@@ -122,10 +133,10 @@ class Saboteur:
     # -- fault injection --- --------------------------------------------------------------------------
 
     def enter(self, phase: str) -> Order | None:
-        """Inject the fault that was requested for this phase of the training step, if there is one.
+        """Inject the fault that was requested for `phase`, which the training step has just reached.
 
-        Return the request (an `Order`), or None. If the requested action is "raise", raise `Injected`
-        instead.
+        Return the request (an `Order`), or None if there is none. A request with the action "raise" raises
+        `Injected` instead.
         """
         order = self._orders.take(self._replica, phase)
         if order is not None and order.act == "kill" and order.chance:

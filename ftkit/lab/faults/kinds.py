@@ -19,15 +19,28 @@ class Kind(msgspec.Struct, frozen=True):
     """One kind of fault."""
 
     whom: str
-    """The part of a replica group that the fault targets, or "" if it targets etcd or all groups.
+    """What the fault hits. The value is "" for etcd or for all replica groups at once.
 
-    The parts are `trainer` (one rank), `keeper`, `machine` (the keeper and all ranks), `network` (the
-    connection to etcd), `lease` (the etcd lease) and `work` (the computation in a step).
+    The other values name a part of one replica group:
+
+    * `trainer`: one rank.
+    * `keeper`: the helper process that talks to etcd.
+    * `machine`: the keeper and all ranks.
+    * `network`: the connection to etcd.
+    * `lease`: the etcd lease.
+    * `work`: the computation in a step.
     """
     act: Signals | str
-    """The signal to send to the target, or the action to perform inside the trainer (see `orders`)."""
+    """How the fault is caused.
+
+    A signal is sent to the target from outside. A string, such as "hang", names an action that the trainer
+    performs on itself (see `orders`).
+    """
     phase: str
-    """The phase of the step in which the action is performed."""
+    """When the trainer injects the fault into itself, for example "backward".
+
+    The value is "" for a fault that is injected from outside the trainer.
+    """
     meaning: str
     lasts: str = ""
     """The duration: `SHORT`, `LONG`, `OUTAGE`, or an empty string for an instantaneous fault."""
@@ -105,24 +118,36 @@ TABLE: dict[str, Kind] = {
 
 ALL = tuple(TABLE)
 TAKES_TWO = ("kill-in-reform", "kill-in-closing", "kill-source")
-"""The fault kinds that kill two replica groups, so that a third group is needed to preserve the state."""
+"""The faults that kill two replica groups.
+
+These faults need a job of at least three groups, so that one group survives with the training state.
+"""
 LOCAL = ("kill-in-snapshot", "kill-in-round", "kill-in-merge")
-"""The faults that apply only to local training."""
+"""The faults that hit the synchronization of LocalSGD or DiLoCo, and so need such a job."""
 HANGS = tuple(name for name in TABLE if name.startswith("hang-"))
 """The fault kinds that make a trainer hang.
 
 These faults are off by default, because each one stalls the job until the `timeout` setting expires.
 """
 NOT_LOCAL = ("nan", "corrupt", *HANGS)
-"""The faults that do not apply to local training."""
+"""The faults that do not apply to a job that trains with LocalSGD or DiLoCo."""
 ASKED_FOR = ("nan", "corrupt", "net-flip")
-"""The faults that are injected only on request, because no protocol can repair their damage."""
+"""The faults that silently corrupt data.
+
+No protocol can repair that damage. These faults are therefore injected only if the user asks for them.
+"""
 OF_THREE = tuple(name for name in TABLE if name.startswith("etcd-lose-"))
 """The faults that need an etcd cluster of three servers."""
 PARTITIONS = tuple(name for name in TABLE if name.startswith("part-"))
-"""The faults that need network namespaces (see `netns.missing`)."""
+"""The faults that split the network between hosts.
+
+The hosts are simulated with network namespaces. `netns.missing` tells whether that is possible here.
+"""
 _SPECIAL = {*LOCAL, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
 DEFAULT = tuple(name for name in TABLE if name not in _SPECIAL)
 """The faults that a plan contains by default."""
 FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Signals) or "revoke" in n)
-"""The faults that `ftkit chaos` can inject into a job that it did not start."""
+"""The faults that `ftkit chaos` can inject into a job that is already running.
+
+These faults only send a signal or revoke an etcd lease, so the job needs no preparation.
+"""

@@ -36,9 +36,16 @@ _DEVICE = "/dev/net/tun"
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 _INTERFACE = "e0"
 _MTU = 9000
-"""A large MTU, so that forwarding takes little of the CPU time that the simulated hosts share."""
+"""The maximum packet size of the simulated network, in bytes.
+
+A Python thread forwards every packet. Large packets mean fewer packets, which leaves more CPU time for
+training.
+"""
 _QUEUE_S = 0.1
-"""The longest time that a packet may be queued. Beyond it, packets are dropped, as by a full router."""
+"""How many seconds a packet may wait to be sent on a slow link.
+
+A packet that would wait longer is dropped, just as a router drops packets when its buffer is full.
+"""
 
 
 def missing() -> str:
@@ -77,7 +84,10 @@ class Machines:
         self._bytes_per_s, self._delay_s = bytes_per_s, delay_s
         self._run = uuid.uuid4().hex[:8]
         self._cuts: list[tuple[frozenset[bytes], frozenset[bytes]]] = []
-        """The active partitions, each a pair of address sets that cannot reach each other."""
+        """The network partitions that are in effect.
+
+        Each entry is a pair of sets of IP addresses. Packets between the two sets are dropped.
+        """
         self._closed = False
         self._ready: Future[None] = Future()
         self._thread = threading.Thread(target=self._carry, name="machines' network", daemon=True)
@@ -127,7 +137,10 @@ class Machines:
         return ["ip", "netns", "exec", self._namespace(host), *words]
 
     def enter(self, host: str) -> None:
-        """Move this thread, and everything that it starts later, to a host. This cannot be undone."""
+        """Move the calling thread into the network namespace of a simulated host.
+
+        Threads and processes that this thread starts later are on that host too. The move cannot be undone.
+        """
         with open(f"/run/netns/{self._namespace(host)}", "rb") as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET) != 0:
                 raise ConfigError(f"cannot enter the namespace of {host}: {os.strerror(ctypes.get_errno())}")
@@ -148,7 +161,10 @@ class Machines:
         return take_back
 
     def part(self, *sides: Sequence[str]) -> None:
-        """Partition the network into sides that cannot reach each other. Unlisted hosts reach all sides."""
+        """Split the network, so that hosts in different `sides` cannot reach each other.
+
+        Any earlier partition is removed first. A host that is not listed can still reach every host.
+        """
         self.join()
         for side, other in itertools.combinations(sides, 2):
             self.cut(side, other)
@@ -172,7 +188,10 @@ class Machines:
         except (OSError, ConfigError) as error:
             self._ready.set_exception(ConfigError(f"{_DEVICE}: {error}"))
         free_at = dict.fromkeys(fds.values(), 0.0)
-        """For each host, the time at which its send queue will be empty."""
+        """When each host will have finished sending its queued packets.
+
+        A new packet has to wait until then. This is how the bandwidth limit is simulated.
+        """
         on_the_way: list[tuple[float, int, bytes]] = []
         """A heap of the packets in flight, as (arrival time, sequence number, packet)."""
         numbers = itertools.count()

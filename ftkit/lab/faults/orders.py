@@ -48,7 +48,11 @@ ACTS = ("kill", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """A request for a trainer to inject the fault `act` when it next reaches `phase` of a step."""
+    """A request that tells a trainer process to inject a fault into itself.
+
+    `act` says what to do, and `phase` says when. For example, "kill" and "backward" make the process kill
+    itself in its next backward pass.
+    """
 
     act: str
     phase: str
@@ -76,15 +80,19 @@ class Orders:
         return self._folder / f"{replica}.{state}"
 
     def give(self, replica: str, order: Order) -> None:
-        """Request a fault in the trainer of a replica group, replacing any request that is still pending."""
+        """Write a file that asks the trainer of a replica group to inject a fault into itself.
+
+        A group has only one such file, so the new request replaces any pending request.
+        """
         new = self._path(replica, "new")
         new.write_bytes(msgspec.json.encode(order))
         new.replace(self._path(replica))
 
     def take(self, replica: str, phase: str) -> Order | None:
-        """Claim and return the replica's pending fault request for `phase`, or return None.
+        """Return the fault that the replica should inject in `phase`, or None if there is none.
 
-        Only one process can claim a request. That process must call `done` when it injects the fault.
+        The request file is renamed, so that only one rank gets the request. That rank must call `done` when
+        it injects the fault.
         """
         if not os.access(f"{self._folder}/{replica}.order", os.F_OK):
             # Keep this path fast: it runs in almost every phase of every step, including in benchmarks.
@@ -98,7 +106,10 @@ class Orders:
         return None
 
     def done(self, replica: str) -> None:
-        """Mark a replica's claimed fault request as handled. Call this just before injecting the fault."""
+        """Delete the request file that `take` has claimed, so that the fault no longer counts as pending.
+
+        Call this just before injecting the fault, because the fault may kill the process.
+        """
         self._path(replica, "taken").unlink(missing_ok=True)
 
     def waiting(self) -> set[str]:
@@ -107,6 +118,9 @@ class Orders:
 
 
 def order_for(fault: Fault) -> Order:
-    """Convert a planned fault to the request (`Order`) that makes a trainer inject it into itself."""
+    """Build the `Order` for a planned fault that must happen in the middle of a step.
+
+    The order tells the trainer what to do to itself, and in which phase of the step.
+    """
     kind = TABLE[fault.kind]
     return Order(act=str(kind.act), phase=kind.phase, chance=fault.chance, lasting=fault.lasting)

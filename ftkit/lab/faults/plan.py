@@ -19,19 +19,29 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     """One fault of a plan."""
 
     at: float
-    """The earliest time of the fault, in seconds from the start of the plan. The runner may wait longer."""
+    """When the fault is due, in seconds from the start of the plan.
+
+    The fault may be injected later, for example if the job is still recovering from the previous fault.
+    """
     kind: str
     victim: int = -1
     """The index of the targeted replica group, or -1 for etcd or all groups."""
     lasting: float = 0.0
-    """The seconds until the fault is undone (by SIGCONT, by restarting etcd or by repairing the network)."""
+    """How many seconds a temporary fault lasts.
+
+    Afterwards, the frozen process is resumed, etcd is restarted, or the network is repaired.
+    """
     chance: float = 0.0
     """A random number from 0 to 1 that decides the details, such as which bit, rank or server is hit.
 
     For a kill within a step, the number selects the moment of the kill.
     """
     calm: bool = True
-    """Whether to wait until all groups train together. If False, the fault may interrupt a recovery."""
+    """Whether this fault waits until the job has recovered from earlier faults.
+
+    Recovered means that all groups are training together. If False, the fault may hit in the middle of a
+    recovery.
+    """
 
     def __str__(self) -> str:
         whom = "" if self.victim < 0 else f" group {self.victim}"
@@ -107,10 +117,14 @@ def may_strike(
 ) -> bool:
     """Return whether a fault may be injected into the replica group `victim` now.
 
-    There are three conditions. If `fault.calm` is set, the job must have recovered from earlier faults
-    (`steady`). The victim must not be among the groups that still have an active fault (`suffering`). If the
-    fault disables the victim, at least `keep` unaffected groups must remain among those that have the latest
-    training state (`holding`).
+    The caller describes the job. `steady` says whether the job has recovered from earlier faults. `suffering`
+    names the groups with an active fault. `holding` names the groups with the latest training state.
+
+    The fault must wait in three cases:
+
+    * `fault.calm` is set, and the job has not recovered yet.
+    * The victim already has an active fault.
+    * Disabling the victim would leave fewer than `keep` unaffected groups with the latest state.
     """
     if (fault.calm and not steady) or victim in suffering:
         return False

@@ -22,9 +22,12 @@ from ftkit.lab.faults.strikes import Undo
 
 _CHUNK = 1 << 16
 _AHEAD = 32
-"""The maximum number of chunks that are read ahead while an earlier chunk is delayed."""
+"""How many chunks of data the proxy buffers for each direction of a connection.
+
+The buffer lets the proxy keep reading while it delays an earlier chunk.
+"""
 _LOOK_S = 0.01
-"""The seconds between two checks of the network conditions while data is held back."""
+"""How often, in seconds, the proxy checks whether it may forward data that it is holding back."""
 
 Arrivals = asyncio.Queue[tuple[float, bytes]]
 """A queue of received chunks with their arrival times. An empty chunk marks the end of the stream."""
@@ -54,7 +57,9 @@ CLEAR = Weather()
 
 
 class Proxy:
-    """A proxy that applies the same network conditions to all of its targets. Use it as a context manager.
+    """A TCP proxy that can delay, corrupt or drop traffic. Use it as a context manager.
+
+    One proxy can forward to several servers. The same faults then apply to all of those servers.
 
     Args:
         targets: The servers to forward to, each as `host:port` or as a URL with a host and a port.
@@ -64,7 +69,7 @@ class Proxy:
 
     def __init__(self, *targets: str, seed: int = 0, host: str = "127.0.0.1") -> None:
         self.urls: tuple[str, ...] = ()
-        """The URLs of the targets, with their addresses replaced by the proxy's."""
+        """The URLs that clients should use in order to go through the proxy, one for each target."""
         self.num_connections = 0
         """The number of connections accepted so far."""
         self.num_bytes = 0
@@ -111,7 +116,11 @@ class Proxy:
         return asyncio.run_coroutine_threadsafe(self._reset(), self._loop).result(10.0)
 
     def strike(self, kind: str, chance: float, lease_ttl: float) -> Undo | None:
-        """Inject a `net-*` fault. Return a function that undoes it, or None if it is instantaneous."""
+        """Inject a network fault, such as "net-delay", into the proxied connections.
+
+        Return a function that restores normal traffic. "net-reset" leaves nothing to restore, so it returns
+        None.
+        """
         if kind == "net-reset":
             self.reset()
             return None
@@ -176,7 +185,11 @@ class Proxy:
             one.close()
 
     async def _pass(self, arrivals: Arrivals, writer: asyncio.StreamWriter, answer: bool) -> None:
-        """Forward one direction of a connection until either side or an injected fault closes it."""
+        """Send the received chunks on to `writer`, applying the current network faults.
+
+        Each connection runs this loop once per direction. The loop ends when either side or an injected fault
+        closes the connection.
+        """
         weather, num_passed = CLEAR, 0
         while True:
             came, data = await arrivals.get()
@@ -213,7 +226,10 @@ class Proxy:
 
 
 async def _read(reader: asyncio.StreamReader, arrivals: Arrivals) -> None:
-    """Read ahead, so that delays do not accumulate over chunks that were sent together."""
+    """Read chunks from a socket, and queue each chunk with its arrival time.
+
+    Latency is counted from that time. Ten chunks that arrive together are thus delayed once, not ten times.
+    """
     data = b"begun"
     while data:
         try:

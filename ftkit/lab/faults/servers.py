@@ -24,13 +24,19 @@ from ftkit.lab.faults.strikes import Undo
 
 PASSWORD = "chaos"
 QUOTA = 16_000_000
-"""The size limit of the database in bytes, which is small so that the database can be filled."""
+"""The size limit of etcd's database, in bytes.
+
+The limit is small so that the "etcd-full" fault can fill the database.
+"""
 _FILLER = "/filler/"
 _PIECE = 250_000
 _PIECES = 4 * QUOTA // _PIECE
 
 HARM = {"etcd-restart": EtcdServer.stop, "etcd-wipe": EtcdServer.wipe, "etcd-freeze": EtcdServer.freeze}
-"""The method that stops or freezes a server for each fault kind. All other outages use SIGKILL."""
+"""How to take an etcd server down, for the faults that do not simply send SIGKILL.
+
+Each key is a fault kind, and each value is the `EtcdServer` method to call.
+"""
 
 
 class Servers(EtcdCluster):
@@ -72,7 +78,10 @@ class Servers(EtcdCluster):
     # -- faults ----------------------------------------------------------------------------------------
 
     def strike(self, kind: str, chance: float, replica_id: str = "") -> Undo | None:
-        """Inject an etcd or lease fault. Return a function that undoes it, or None if none is needed."""
+        """Inject a fault into etcd, such as killing a server or revoking a lease.
+
+        Return a function that repairs the fault. Return None if the fault needs no repair.
+        """
         if TABLE[kind].lasts == OUTAGE or kind == "etcd-freeze":
             victims = self._victims(kind, chance)
             for server in victims:
@@ -104,9 +113,10 @@ class Servers(EtcdCluster):
         return random.Random(chance).sample(self.servers, 1 if kind == "etcd-lose-one" else 2)
 
     def _fill(self) -> None:
-        """Write until etcd reports that it is full. Writes that time out on a busy server are not retried.
+        """Write random data to etcd until its database is full.
 
-        etcd updates its database size only at its next backend commit, and accepts all writes until then.
+        etcd notices its new size only when it next commits to disk, and accepts all writes until then. A
+        write that times out on a busy server is not retried.
         """
         with contextlib.suppress(EtcdNoSpace), self.client() as client:
             for number in range(_PIECES):
@@ -153,14 +163,22 @@ def _revive(servers: Sequence[EtcdServer]) -> None:
 
 
 def revoke(etcd: Etcd, member: str) -> None:
-    """Revoke the etcd lease of the key `member`, so that etcd deletes the keys of a running replica."""
+    """Revoke the etcd lease of a running replica, as if the lease had expired.
+
+    `member` is the etcd key of the replica's membership record. etcd deletes all keys that are attached to
+    the lease.
+    """
     record = etcd.get(member)
     if record is not None and record.lease:
         etcd.revoke(record.lease)
 
 
 def impossible(kind: str, *, num: int, auth: bool) -> str:
-    """Return why the fault `kind` is impossible with `num` etcd servers and this `auth` setting, or ""."""
+    """Explain why this etcd setup cannot have the fault `kind`. Return "" if the fault is possible.
+
+    `num` is the number of servers, and `auth` says whether authentication is on. For example,
+    "etcd-lose-leader" needs three servers.
+    """
     if kind in OF_THREE and num < 3:
         return f"{kind} needs three etcd servers (--etcd-servers 3)"
     if kind == "etcd-expire-token" and not auth:

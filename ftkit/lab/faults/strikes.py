@@ -22,11 +22,18 @@ class Strike(msgspec.Struct, kw_only=True):
     at: float
     text: str
     longest_pause_s: float = 0.0
-    """The longest pause of any process outside the targeted group."""
+    """How long the fault stalled the rest of the job, in seconds.
+
+    This is the longest time without a commit in any process outside the targeted replica group.
+    """
 
 
 class Lasting:
-    """The faults that are still active. Each is undone when it expires, or at the end of the run."""
+    """A list of the temporary faults that are in effect, such as a frozen process.
+
+    Each entry has an end time and may have a function that undoes the fault. A fault is undone when its time
+    is up, or at the end of the run.
+    """
 
     def __init__(self) -> None:
         self._faults: list[tuple[float, str, Undo | None]] = []
@@ -42,7 +49,11 @@ class Lasting:
         return {victim for _, victim, _ in self._faults}
 
     def add(self, seconds: float, victim: str, undo: Undo | None) -> None:
-        """Schedule a fault to be undone after `seconds`. Without `undo`, the fault simply expires then."""
+        """Remember a fault that has just hit the replica group `victim` and lasts for `seconds`.
+
+        `take_back` calls `undo` when that time is up. If `undo` is None, the fault is only removed from the
+        list.
+        """
         self._faults.append((time.monotonic() + seconds, victim, undo))
 
     def take_back(self, *, all: bool = False) -> None:
@@ -60,7 +71,11 @@ class Lasting:
 
 
 class Breakable(Protocol):
-    """The interface of a job into which faults can be injected, such as `LocalJob` subclasses and `Live`."""
+    """What `run_faults` needs from a job in order to inject faults into the job.
+
+    Subclasses of `LocalJob` implement this interface for test jobs. `Live` implements it for a job that is
+    already running.
+    """
 
     trouble: str
     lasting: Lasting

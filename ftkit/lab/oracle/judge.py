@@ -20,7 +20,11 @@ class Judgement(msgspec.Struct, frozen=True, kw_only=True):
     """Whether at least one step was committed and no check failed."""
     num_violations: int
     steps: int
-    """The number of committed steps that contributed to the final model (see `History.lineage`)."""
+    """The number of training steps that went into the final model.
+
+    Steps whose result was lost, for example by resuming from a checkpoint, are not counted. See
+    `History.lineage`.
+    """
     replicas: tuple[str, ...]
     processes: int
     faults: int
@@ -30,7 +34,11 @@ class Judgement(msgspec.Struct, frozen=True, kw_only=True):
 def judge(
     history: History, *, max_pause_s: float | None = None, min_replicas: int = 1, strict: bool = False
 ) -> Judgement:
-    """Run all checks on a history. With `strict`, a check that had no data to examine also fails."""
+    """Run all checks on the logs of a run, and return the combined result.
+
+    A check may find nothing to examine, for example if no hashes were logged. Such a check fails the run only
+    if `strict` is True.
+    """
     if history.trains_locally:
         data = [local.no_step_undone(history), local.all_is_sent_once(history)]
     else:

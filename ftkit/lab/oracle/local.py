@@ -1,8 +1,10 @@
 """Check that LocalSGD and DiLoCo neither lose nor duplicate an inner step (invariants L1 and L2).
 
-The checks read only the journals. The test model contains a step counter, which is averaged like the weights.
-Subtracting the counter of the global parameters from a replica's own counter gives the number of inner steps
-that the replica has not yet contributed to a synchronization round.
+An inner step is an optimizer step that a replica takes on its own, between two synchronizations.
+
+The checks read only the logs. The test model contains a step counter, which is averaged like the weights.
+Each replica logs the counter of its own model and the counter of the averaged model. The difference is the
+number of inner steps that the replica has not shared yet.
 """
 
 from __future__ import annotations
@@ -61,9 +63,10 @@ def all_is_sent_once(history: History) -> Outcome:
 
 
 def _pairs(life: Life) -> list[tuple[Line, Line]]:
-    """Return the pairs of consecutive inner steps of a process.
+    """Return each local optimizer step of a process, paired with the step that follows it.
 
-    A pair is left out if the process received a peer's state between the two steps.
+    The checks compare the step counters within each pair. Copying a peer's state overwrites those counters,
+    so no pair spans such a copy.
     """
     found: list[tuple[Line, Line]] = []
     before: Line | None = None
@@ -82,5 +85,8 @@ def _unsent(line: Line) -> float:
 
 
 def _near(found: float, expected: float, line: Line) -> bool:
-    """Compare two step counts with a tolerance, because averaging integers introduces rounding errors."""
+    """Return whether two step counts are equal, apart from rounding errors.
+
+    The counts are averaged as floating-point numbers, so an exact comparison would fail.
+    """
     return abs(found - expected) <= 0.01 + 1e-5 * abs(line.learnt)

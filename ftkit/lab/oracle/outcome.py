@@ -19,7 +19,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     looked_at: str
-    """A description of how much data was checked, or of why nothing was checked."""
+    """A text for the report that says how much was checked, such as "120 commits".
+
+    If nothing was checked, the text gives the reason.
+    """
     checked: bool = True
     violations: tuple[Violation, ...] = ()
 
@@ -41,7 +44,11 @@ class Check:
         self._violations.append(Violation(line.where, text))
 
     def outcome(self, count: int, of_what: str, nothing: str = "no step was committed") -> Outcome:
-        """Return the outcome of the check. If it examined no data, `nothing` is reported as the reason."""
+        """Finish the check and return its `Outcome`.
+
+        `count` and `of_what` say how much was examined, for example 120 and "commits". `nothing` is the
+        explanation to show if there was no data to examine.
+        """
         checked = count > 0 or bool(self._violations)
         looked_at = f"{count} {of_what}" if checked else nothing
         return Outcome(

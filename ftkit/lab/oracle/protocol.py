@@ -15,14 +15,17 @@ from ftkit.lab.journal import TORN, Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
 UNLOGGED_STEPS = 2
-"""How many of a quorum's final steps may be missing from a replica's journal.
+"""How many steps may be missing at the end of a replica's log for one quorum.
 
-A replica can contribute to these steps and then die before it has logged them.
+A replica can send its gradients and then die before it logs the step. A small gap is therefore normal.
 """
 
 
 def readable(history: History) -> Outcome:
-    """Check that all journal lines can be parsed. A line that a crash has truncated is tolerated."""
+    """Check that no log file is corrupt.
+
+    Every line must be parsable. A line that was cut short by a crash is not a violation.
+    """
     check, torn = Check("the log is whole"), 0
     for cut in history.cuts:
         if cut.type == TORN:
@@ -75,9 +78,10 @@ def members_logged(history: History) -> Outcome:
 
 
 def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
-    """Check I1: all replicas at the same version hold bit-identical state.
+    """Check that replicas at the same quorum id and step have bit-identical state (invariant I1).
 
-    A version counts as compared when at least `tellers` replica groups have logged its hash.
+    The check compares the hashes that the trainers logged. The report also counts the comparisons. A step is
+    counted only if at least `tellers` replica groups logged a hash for it.
     """
     check, compared = Check("one state per version"), []
     known: dict[tuple[Version, int], dict[str, list[Line]]] = defaultdict(lambda: defaultdict(list))
@@ -127,9 +131,10 @@ def steps_rise_by_one(history: History) -> Outcome:
 
 
 def quorums_rise(history: History) -> Outcome:
-    """Check that quorum ids never decrease within a process.
+    """Check that no process goes back to an older quorum.
 
-    In addition, a restarted process must commit only in later quorums than the process that it replaces.
+    The quorum ids in the log of one process must never decrease. After a restart, the new process may commit
+    only in later quorums than the old process did.
     """
     # In local training, a round may be merged while the next quorum is already forming.
     types = ("step",) if history.trains_locally else ("draw", "step", "event")
@@ -151,7 +156,10 @@ def quorums_rise(history: History) -> Outcome:
 
 
 def agreement(history: History) -> Outcome:
-    """Check I2: each quorum has one list of members, and only those members commit in it."""
+    """Check that all replicas agree on who belongs to each quorum (invariant I2).
+
+    Also check that no replica commits a step in a quorum to which it does not belong.
+    """
     check = Check("one list of members per quorum")
     first: dict[int, Line] = {}
     for line in history.commits_of_all:
@@ -192,10 +200,10 @@ def no_superseded_commit(history: History) -> Outcome:
 
 
 def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Version]]]:
-    """Return the state versions that the replicas had when they entered each quorum, by quorum id.
+    """Find out which training state the replicas started each quorum with.
 
-    Each value is a pair of lists: the versions loaded from checkpoints, and the versions kept in memory from
-    an earlier quorum.
+    The result maps a quorum id to two lists of state versions. The first list is for replicas that had loaded
+    a checkpoint. The second list is for replicas that continued from an earlier quorum.
     """
     found: dict[int, tuple[list[Version], list[Version]]] = defaultdict(lambda: ([], []))
     for life in history.lives:
@@ -210,11 +218,13 @@ def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Ve
 
 
 def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -> bool:
-    """Return whether resuming from a checkpoint explains why a quorum started at step `first`.
+    """Return whether a quorum went back to step `first` because the job resumed from a checkpoint.
 
-    `checkpoints` lists the state versions that replicas had loaded from checkpoints. `states` lists the
-    versions that replicas still had in memory. The newest checkpoint must be from before step `first`. In
-    addition, no replica may have discarded a state that was newer than that checkpoint.
+    Going back is a violation otherwise. `checkpoints` lists the state versions that replicas had loaded from
+    checkpoints. `states` lists the versions that replicas still had in memory.
+
+    The newest checkpoint must be from before step `first`. In addition, no replica may have discarded a state
+    that was newer than that checkpoint.
     """
     newest = max(checkpoints, default=None)
     given_up = [state for state in states if newest is not None and state > newest and state.step >= first]

@@ -16,9 +16,10 @@ def samples_once(history: History) -> Outcome:
     """
     most = 1 + max((life.rank for life in history.lives), default=0)
     drawn: dict[tuple[str, int], list[tuple[int, Line]]] = defaultdict(list)
-    """The batches that were loaded, keyed by (replica, step).
+    """The batches that were loaded, keyed by (replica name, step).
 
-    Each batch is a pair of the replica's number of ranks and the batch's journal line.
+    Each entry is a pair. The first item is the number of ranks in the replica. The second item is the log
+    line that lists the batch's samples.
     """
     for life in history.lives:
         for line in (line for line in life.lines if line.type == "draw"):
@@ -54,7 +55,10 @@ class _Ledger(Check):
         self._count = 0
 
     def use(self, line: Line, shares: int) -> None:
-        """Count the samples of a batch, and record a violation if one is reused within a data epoch."""
+        """Count one use of each sample in the batch that `line` records.
+
+        A sample may be used once per pass over the dataset. Any further use is recorded as a violation.
+        """
         self._count += len(line.samples)
         # Count the data epochs started so far. A batch may extend into the next epoch, and samples that must
         # be reassigned lag behind by a batch or two.
@@ -69,9 +73,10 @@ class _Ledger(Check):
 
 
 def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) -> None:
-    """Check that the logged samples match the data loader's final position.
+    """Check that the data loader and the logs agree on which samples were trained on.
 
-    The position is taken from the trainer that exited with the newest state.
+    A trainer logs its position in the dataset when it exits. That position implies a list of samples, which
+    must match the logged batches. The position comes from the trainer with the newest state.
     """
     ends = [life.end for life in history.lives if life.end is not None and life.end.data is not None]
     last = max(ends, key=lambda line: line.state, default=None)
@@ -91,9 +96,10 @@ def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) 
 
 
 def _trained_on(place: DataPlace) -> list[int]:
-    """Return the indices of the samples that were trained on, given the data loader's position.
+    """Return the dataset indices of all samples that the job should have trained on.
 
-    These are all samples before the position, except those in the skipped ranges (`place.holes`).
+    `place` is the data loader's position. All earlier samples count, except the ranges that the loader lists
+    as not trained on yet (`place.holes`).
     """
     # This imports torch, so it is deferred until there is something to compare.
     from ftkit.data.stream import Stream

@@ -17,7 +17,10 @@ from ftkit.lab.journal import Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
 DEADLY = frozenset({"SIGKILL", "raise", "hang"})
-"""The fault kinds after which a process exits with an error or without writing an `end` line."""
+"""The injected faults that prevent a process from exiting cleanly.
+
+After one of these faults, the process is expected to log an error or to log no exit at all.
+"""
 
 
 def survivors_stay(history: History) -> Outcome:
@@ -51,9 +54,10 @@ def survivors_stay(history: History) -> Outcome:
 
 
 def _victims(history: History, fault: Line) -> list[Life]:
-    """Return the processes that a logged fault targeted, matched by pid and replica name.
+    """Return the trainer processes that an injected fault hit.
 
-    The pid alone is not enough, because processes on different hosts may have the same pid.
+    Processes on different hosts may have the same pid. The replica name is therefore compared as well as the
+    pid.
     """
     lives = [life for life in history.lives if life.pid == fault.pid]
     return [life for life in lives if life.replica == fault.replica or fault.replica not in history.replicas]
@@ -66,11 +70,12 @@ def _turned_away(life: Life) -> bool:
 
 
 def _takes_along(dead: Life, life: Life, fault: Line | None, one_clock: bool) -> bool:
-    """Return whether the death of the process `dead` explains the exit of the process `life`.
+    """Return whether the process `life` exited only because the process `dead` had died.
 
-    The ranks of one replica group fail together, so the two processes must be different ranks of one group.
-    `fault` is the injected fault that killed `dead`. If `fault` is None, the journals must show two things.
-    The journal of `dead` must stop abruptly, and `life` must log an error afterwards.
+    When one rank dies, the other ranks of its replica group exit too. Those exits are not violations.
+
+    `fault` is the injected fault that killed `dead`, or None. Without a fault, the log of `dead` must stop
+    abruptly. `life` must then log an error afterwards.
     """
     if dead.replica != life.replica or dead.rank == life.rank:
         return False
@@ -93,7 +98,10 @@ def _stopped_together(one: Life, other: Life) -> bool:
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
-    """The time between two commits of one process, excluding any time for which it was suspended."""
+    """How long one process went without committing a step.
+
+    Time that the process spent frozen by SIGSTOP is not counted in `seconds`.
+    """
 
     seconds: float
     replica: str
@@ -104,7 +112,11 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def pauses(history: History) -> list[Pause]:
-    """Return the pauses between consecutive commits of each process, and from its last commit to its exit."""
+    """Return every interval in which a process waited for its next commit.
+
+    There is one interval between each two consecutive commits. The time from the last commit to a logged exit
+    also counts.
+    """
     stops = _stops(history)
     found = []
     for life in history.lives:
@@ -118,7 +130,10 @@ def pauses(history: History) -> list[Pause]:
 
 
 def _stops(history: History) -> list[tuple[Life, float, float]]:
-    """Return (process, since, until) for each period in which a process was suspended by SIGSTOP."""
+    """Find out when processes were frozen by SIGSTOP.
+
+    Return a list of (process, start time, end time). The end time is infinite if no SIGCONT followed.
+    """
     found, since = [], dict[Life, float]()
     for fault in history.faults:
         for life in _victims(history, fault):
@@ -143,10 +158,11 @@ def waits_bounded(history: History, max_pause_s: float | None) -> Outcome:
 
 
 def longest_pauses(pauses: Sequence[Pause], strikes: Sequence[tuple[float, str]]) -> list[float]:
-    """Return, for each (time, victim) fault, the longest pause of any replica other than the victim.
+    """Return how long each fault stalled the replicas that it did not target.
 
-    A pause is attributed to the first fault that occurred during it, or otherwise to the last fault before
-    it. The faults must be sorted by time.
+    `strikes` lists the faults as (time, targeted replica), sorted by time. The result has the longest pause
+    for each fault. A pause is blamed on the first fault that occurred during the pause. If there was none,
+    the last earlier fault is blamed.
     """
     longest, times = [0.0] * len(strikes), [at for at, _ in strikes]
     for pause in pauses:
