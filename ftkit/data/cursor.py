@@ -25,7 +25,10 @@ _TRIES = 3
 """How many times in a row a replica may draw a batch and not train on it. The batch is then skipped."""
 
 _SEVERAL, _ONE = 1, 2
-"""The values of `Cursor._habit`: a replica draws several batches per step, or only one."""
+"""The two ways in which a script can draw batches: several per step, or only one.
+
+`Cursor._habit` holds one of these values.
+"""
 
 _ANY = 2**20
 """The initial value of `Cursor._together`.
@@ -240,10 +243,10 @@ class Cursor:
         return drawn
 
     def _weigh(self, weight: float) -> None:
-        """Set this replica's weight in the gradient average.
+        """Set how much this replica counts when the gradients are averaged.
 
-        If a replica dies afterwards, the survivors repeat the step instead of completing it without that
-        replica.
+        This matters when replicas have different numbers of samples. If a replica dies after this call, the
+        other replicas repeat the step.
         """
         if self.lost:  # this replica sends no weight, but its peers wait for one before any gradient
             self._engine.break_off_backward()
@@ -256,7 +259,10 @@ class Cursor:
             self._repeat(FtkitError("a member that had samples of this step has died"))
 
     def _repeat(self, error: Exception) -> None:
-        """Make the vote fail, so that all members repeat the step."""
+        """Report `error` to the manager, so that the current step is not committed.
+
+        All replicas then run the step again.
+        """
         self._manager.report_error(error, at_once=False)
 
     def rewind(self) -> None:
@@ -340,7 +346,11 @@ class Cursor:
         self._repeat(FtkitError(f"{why}, so all members repeat the step"))
 
     def _is_left_out(self) -> bool:
-        """Return whether the script requests the next batch without having trained on the last one."""
+        """Return True if the script seems to have dropped its last batch.
+
+        This is checked when the script asks for another batch in the same step. The script may have caught an
+        exception and moved on. It may also be accumulating gradients, which does not count as dropping.
+        """
         if self._voted or not self.draws:
             return False
         if self.whole:
@@ -362,7 +372,11 @@ class Cursor:
         self._habit = habit
 
     def _note_failure(self) -> None:
-        """Record that a batch was not trained on, and skip it permanently after `_TRIES` such failures."""
+        """Count one more batch that the script received but did not train on.
+
+        At first, this only logs a warning. After `_TRIES` failures in a row, the samples are skipped for
+        good.
+        """
         self._num_failed += 1
         indices = [i for draw in self.draws for i in self.stream.indices(draw.mine)]
         what = f"samples {str(indices[:8])[1:-1]}{' …' if len(indices) > 8 else ''} of {self._name!r}"

@@ -18,9 +18,9 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
 _ENDLESS = 2**62
 _MORE = 2
-"""The number of synchronization intervals for which a replica reserves samples in advance.
+"""How far ahead a replica reserves samples, counted in intervals between synchronizations.
 
-The reserve lets the replica keep training if a synchronization is late.
+With this reserve, the replica can keep training if a synchronization is late.
 """
 
 
@@ -129,7 +129,10 @@ class Dealer:
 
     @property
     def place(self) -> StreamPosition:
-        """The job's progress, counting only samples that have contributed to the global parameters."""
+        """How far the whole job has got through the data.
+
+        A sample counts only after its update has been averaged with the other replicas.
+        """
         return self._known.deal.trained()
 
     @property
@@ -166,7 +169,11 @@ class Dealer:
         return drawn
 
     def rewind(self) -> None:
-        """Do nothing, because a draw cannot be undone in local training."""
+        """Do nothing.
+
+        The loader calls this at the start of each loop. Under LocalSGD and DiLoCo, a batch cannot be put back
+        once it has been drawn.
+        """
 
     def state_dict(self) -> dict[str, object]:
         """Return the job's position in the stream, in the format that synchronous training uses, too."""
@@ -222,7 +229,8 @@ class Dealer:
     def adopt(self, dealt: Dealt) -> None:
         """Start over with the samples that `dealt` assigns to this replica.
 
-        This method is called after the replica's local training progress was discarded.
+        This is called when the model has been reset to the shared weights. The training since the last
+        synchronization is lost, so its samples may be drawn again.
         """
         self._marks = [self.num_drawn] * len(self._marks)
         self._num_done = self._before = self.num_drawn

@@ -79,7 +79,10 @@ class Deal:
         return Deal(place, held)
 
     def trained(self) -> StreamPosition:
-        """Return the job's progress, counting only samples that contributed to the global parameters."""
+        """Return how far the job has got through the data.
+
+        Samples that are still reserved for a replica count as not trained on.
+        """
         return self.place.without(span for spans in self.held.values() for span in spans)
 
     def finished(self, total: int | None) -> bool:

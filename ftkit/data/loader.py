@@ -68,7 +68,11 @@ class MicroBatches:
     """
 
     def __init__(self, draw: Draw, load: Callable[[Part], Any], is_lost: Callable[[], bool]) -> None:
-        """Wrap the samples of one step. Iteration stops early once `is_lost()` reports a failed step."""
+        """Wrap the samples of one step.
+
+        `load` loads one batch. `is_lost` returns True if the step must be repeated, and the remaining batches
+        are then not loaded.
+        """
         self._parts = draw.parts()
         self._load = load
         self._is_lost = is_lost
@@ -236,14 +240,21 @@ class DataLoader:
         self._engine.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
-        """Iterate from the committed position in the stream."""
+        """Start a loop over the batches that the job has not trained on yet.
+
+        Unlike torch's DataLoader, this does not go back to the first sample.
+        """
         if self._gives_up and self._cursor.finished:
             logger.warning("this DataLoader has no samples left, because one loop covers all its `epochs`")
         self._cursor.rewind()
         return _Iteration(self.__next__)
 
     def __next__(self) -> Any:
-        """Begin the step, and return this rank's batch or its `MicroBatches`."""
+        """Begin a training step, and return this rank's batch.
+
+        With `accumulate` or `global_batch_size`, the result is a `MicroBatches` object with all batches of
+        the step.
+        """
         draw = self._cursor.draw()
         if draw is None:
             self.close()

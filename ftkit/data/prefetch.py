@@ -104,7 +104,11 @@ class Prefetcher:
         worker_init_fn: Callable[[int], object] | None = None,
         **of_workers: Any,
     ) -> None:
-        """Create the loader; `of_workers` are options that torch accepts only with `num_workers > 0`."""
+        """Create the underlying torch DataLoader.
+
+        `of_workers` holds options such as `prefetch_factor`. They are passed on only if `num_workers` is
+        above 0, because torch would otherwise reject them.
+        """
         self._stream = stream
         self._orders = _Orders(stream)
         self._running: Iterator[object] | None = None

@@ -99,7 +99,11 @@ class StreamPosition:
 
     position: int = 0
     holes: tuple[Span, ...] = ()
-    """The ranges of samples before `position` that have not been trained on, sorted and disjoint."""
+    """Samples that were handed out earlier but still need training.
+
+    For example, their replica died before the step was committed. The ranges are sorted, do not overlap, and
+    lie before `position`.
+    """
     num_skipped: int = 0
     """How many samples before `position` will never be trained on, because the script skipped them."""
 
@@ -144,7 +148,10 @@ class StreamPosition:
         return replace(self, holes=tuple(holes))
 
     def skipping(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return a copy in which the unused samples in `spans` are marked as permanently skipped."""
+        """Return a copy in which the samples in `spans` will never be handed out.
+
+        These samples are added to `num_skipped`. Samples that have already been trained on are not affected.
+        """
         skipped = sorted(spans)
         stop = max([self.position, *(last for _, last in skipped)])
         ahead = replace(self, position=stop).without([(self.position, stop)] if stop > self.position else ())
@@ -203,12 +210,18 @@ class Draw:
 
     @property
     def short(self) -> bool:
-        """Whether this is the stream's last batch and it is not full; all ranks get the same answer."""
+        """Whether this batch has fewer than `size` samples, which happens only at the end of the data.
+
+        All ranks get the same answer.
+        """
         return num_positions(self.batch) < self.size
 
     @property
     def mine(self) -> tuple[Span, ...]:
-        """The positions that this rank takes; empty when the last batch has none left for it."""
+        """The ranges of samples that this rank trains on.
+
+        At the end of the data, there may be too few samples for all ranks. The result can then be empty.
+        """
         replica, rank = divmod(self.share, self.ranks)
         return _share(self.of_replica(replica), self.ranks, rank, self.least)
 
@@ -313,9 +326,10 @@ class Part:
 
 
 class Stream:
-    """The order in which samples are read; equal arguments give the same order on every replica.
+    """The order of the training samples, with all epochs joined into one long sequence.
 
-    `length` is the length of the dataset, and `epochs` is the number of passes, or None for no limit.
+    Replicas that pass the same arguments get the same order. `length` is the length of the dataset. `epochs`
+    is the number of passes, or None for no limit.
     """
 
     def __init__(

@@ -52,7 +52,10 @@ class _Place:
 
     @property
     def first_needed(self) -> int:
-        """The lowest position that has not been trained on."""
+        """The position of the earliest batch that still needs training.
+
+        This may be a batch that was handed to a replica that then died.
+        """
         return self.within.holes[0][0] if self.within.holes else self.within.position
 
 
@@ -106,7 +109,10 @@ class Batches(LoaderProxy):
         self._agreed_world_size = 0
         # The running step.
         self._after: _Place | None = None
-        """The data position after the current step commits; None if the step has drawn no batch."""
+        """Where the job will be in the data if the current step succeeds.
+
+        It is None until the step has drawn a batch.
+        """
         self._assigned: list[tuple[str, int]] = []
         """Which replica got which batch in the current step, as (replica id, batch position) pairs.
 
@@ -117,7 +123,11 @@ class Batches(LoaderProxy):
         """The number of ranks of each replica. Empty if all replicas have the same number."""
         # Local to this process.
         self._loop: int | None = None
-        """The epoch that the current `for` loop over this loader covers; None until its first batch."""
+        """The number of the epoch that the script's current `for` loop is reading.
+
+        The loop stops when the job moves past this epoch. The value is None until the loop gets its first
+        batch.
+        """
         self._next_loop = 0
         self._next_unseen: int | None = None
         """The first epoch for which this process has not run the samplers yet.
@@ -190,7 +200,7 @@ class Batches(LoaderProxy):
 
     @property
     def has_committed_end(self) -> bool:
-        """Whether the step that used the last batch of the current loop over this loader was committed."""
+        """Whether the script's current `for` loop has read its last batch, and that step has succeeded."""
         return self._loop is not None and self._place.epoch > self._loop
 
     @property
@@ -369,7 +379,10 @@ class Batches(LoaderProxy):
     # -- votes and quorums -----------------------------------------------------------------------------
 
     def _add_position(self) -> None:
-        """Add the data position to the commit vote, so that the step fails if replicas' positions differ."""
+        """Have the replicas compare their positions in the data when they vote on the step.
+
+        If the positions differ, the step is not committed.
+        """
         if self._after is not None:
             # The hash of a tuple of integers is the same in all processes.
             self._engine.passes.add_position(hash(self._after) >> 8)
@@ -465,7 +478,10 @@ class Batches(LoaderProxy):
         self._loop, self._received = None, (self._source, self._source.state_dict())
 
     def _released_place(self, state: Any) -> _Place:
-        """Return the data position in a state saved by an older ftkit release, which counted differently."""
+        """Read the position in the data from a checkpoint of an older ftkit release.
+
+        Those releases counted samples, or batches per replica. This release counts the batches of all ranks.
+        """
         if "position" in state:
             if not isinstance(self._source, IndexedSource):
                 raise JobMismatch(
@@ -480,7 +496,11 @@ class Batches(LoaderProxy):
 
 
 class _Iteration(Iterator[Any]):
-    """The result of `iter(batches)`; calling `iter()` on it again does not begin another iteration."""
+    """The iterator that `iter(batches)` returns.
+
+    Calling `iter()` on this object does not restart anything. A second loop over it continues where the first
+    one stopped.
+    """
 
     def __init__(self, batches: Batches) -> None:
         self._batches = batches

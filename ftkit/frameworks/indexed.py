@@ -69,7 +69,10 @@ class IndexedEpoch:
         return self.total
 
     def get(self, position: int, stride: int) -> Any:
-        """Load a batch, and prefetch those that follow at intervals of `stride`."""
+        """Load the batch at `position`.
+
+        This rank is expected to need every `stride`-th batch from there on, so the workers prefetch those.
+        """
         return self._source.load(self, position, stride)
 
     def seek(self, position: int) -> bool:
@@ -88,7 +91,11 @@ class IndexedSource:
         self._loader = inner_loader(loader)
         self._sharder = sharding.sharder_of(self._loader)
         self.is_shared = self._sharder is not None
-        """Whether the replicas divide the batches; otherwise each replica reads all batches of its loader."""
+        """Whether all replicas take their batches from one common sequence.
+
+        This is the case if the loader has a distributed sampler. If False, each replica trains on all batches
+        of its own loader.
+        """
         self.world_size = sharding.world_size_of(self._sharder) if self.is_shared else 1
         self._requests = _Requests()
         self._running: Iterator[Any] | None = None
@@ -102,7 +109,11 @@ class IndexedSource:
         A replica that joins mid-epoch uses these states to get the same order.
         """
         self._used: set[str] = set()
-        """The names of the global random generators that the samplers have been seen to use."""
+        """Which global random generators the samplers use: any of "torch", "python" and "numpy".
+
+        This is found by comparing the states before and after shuffling. Only these global generators are
+        sent to a joining replica.
+        """
         self._is_first = True
         self._has_begun = False
         """Whether any replica has generated the sample order of an epoch yet."""
@@ -204,7 +215,11 @@ class IndexedSource:
         )
 
     def load(self, epoch: IndexedEpoch, position: int, stride: int) -> Any:
-        """Return the batch at a position, discarding prefetched batches that are no longer needed."""
+        """Load the batch at `position` through the user's DataLoader.
+
+        The workers may have prefetched other batches, for example because a replica has joined since. Those
+        batches are thrown away.
+        """
         requests, num_stale = self._requests, 0
         expected = requests.in_flight[0] if requests.in_flight else requests.position
         if requests.epoch is not epoch or (expected != position and requests.is_exhausted):

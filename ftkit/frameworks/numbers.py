@@ -61,9 +61,9 @@ def decode(payload: bytes, device: torch.device) -> torch.Tensor:
 
 
 def exchange(manager: Manager, payload: bytes) -> list[bytes]:
-    """Return the payload of each replica that answers, in the order of their ranks.
+    """All-gather a byte string across the replicas, and return the strings in rank order.
 
-    A short payload takes one round trip. A longer one takes a second round trip of the right size.
+    Replicas that do not answer are left out. A short string takes one round trip, and a long one takes two.
     """
     rows = _share_bytes(manager, payload, _FIRST_ROUND_BYTES)
     longest = max(length for length, _ in rows)

@@ -108,7 +108,11 @@ class Prepared:
         """
         self._epoch = 0
         self._places: list[Any] = []
-        """The loader states of a checkpoint, kept for loaders that are prepared later."""
+        """The data positions from a loaded checkpoint, one for each loader.
+
+        A script may load the checkpoint before it prepares its loaders. Each loader then takes its position
+        from here.
+        """
         self.parts: list[Any] = []
         """The objects to back up when a script steps several optimizers on each batch.
 
@@ -121,7 +125,10 @@ class Prepared:
         Training batches are divided among the ranks. In evaluation, every rank reads all batches.
         """
         self.on_batch: Callable[[bool], None] = lambda repeats: None
-        """Called before a step's first batch is drawn, with True if a failed step is being repeated."""
+        """A callback that runs at the start of each training step, before the first batch is fetched.
+
+        Its argument is True if the step is a retry of a failed step.
+        """
         self._has_failed = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.manager.on_abort(self._keep_schedules)
@@ -238,7 +245,10 @@ class Prepared:
             self._round.undo()
 
     def draw(self, batches: Iterator[Any]) -> Any:
-        """Return the next training batch, after undoing what remains of a failed step."""
+        """Return the next training batch.
+
+        If the previous step failed, its effects on the schedulers and optimizers are undone first.
+        """
         self.is_dealing = True
         if engine_of(self.manager).step.started:
             return next(batches)

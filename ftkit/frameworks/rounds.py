@@ -36,7 +36,10 @@ class Round:
     """
 
     def __init__(self, manager: Manager, parts: Callable[[], Iterable[Any]]) -> None:
-        """Track the commit votes. `parts` returns the objects whose state is changed by optimizer updates."""
+        """Start recording which optimizer updates are committed.
+
+        `parts` is a function that returns the objects to back up, such as models and optimizers.
+        """
         self._engine, self._parts = engine_of(manager), parts
         self._before: list[tuple[Callable[[Any], object], Any]] = []
         self._results: set[bool] = set()

@@ -51,7 +51,10 @@ def is_batch_shard(sampler: object) -> bool:
 
 
 def sharder_of(loader: Any) -> Any:
-    """Return the sampler that selects one rank's part of the data, or None."""
+    """Return the sampler that divides the loader's data among the ranks, or None if there is none.
+
+    It is torch's `DistributedSampler` or Accelerate's `BatchSamplerShard`.
+    """
     for sampler in samplers_of(loader) if has_indices(loader) else ():
         if isinstance(sampler, DistributedSampler) or is_batch_shard(sampler):
             return sampler
@@ -154,7 +157,10 @@ def announced_epoch(loader: Any) -> int:
 
 @contextmanager
 def unsharded(loader: Any) -> Iterator[None]:
-    """Make a loader cover the whole dataset for the duration of the context."""
+    """Temporarily turn off the division of a loader's data among the ranks.
+
+    Inside the `with` block, the loader yields the whole dataset, as it would in a single process.
+    """
     with ExitStack() as stack:
         if (sharder := sharder_of(loader)) is not None:
             stack.enter_context(as_rank(sharder, 0, 1))

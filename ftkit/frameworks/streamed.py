@@ -56,7 +56,11 @@ class StreamedEpoch:
     """
 
     def __init__(self, begin: Callable[[], Iterator[Any]], randomness: Randomness, states: States | None):
-        """Read the iterator that `begin` returns, drawing random numbers from `states` if they are given."""
+        """Prepare to read an epoch. `begin` is a function that creates the iterator.
+
+        If `states` is given, those random states are in effect whenever a batch is read. This makes the
+        loader shuffle in the same way on all replicas.
+        """
         self._randomness, self._states = randomness, states
         self._begin = begin
         self._iterator: Iterator[Any] | None = None
@@ -89,7 +93,11 @@ class StreamedEpoch:
         return self._kept[position]
 
     def seek(self, position: int) -> bool:
-        """Drop the batches before a position; return False if the batch at that position is already gone."""
+        """Free the batches before `position`, which are no longer needed.
+
+        Returns False if the batch at `position` was freed earlier. The epoch must then be read again from its
+        start.
+        """
         if position < self._first_kept:
             return False
         self._first_kept = position

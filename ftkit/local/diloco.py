@@ -229,7 +229,10 @@ class DiLoCo:
 
     @property
     def _done(self) -> int:
-        """The work done so far, in samples, or in inner steps if ftkit's DataLoader is not used."""
+        """How much this replica has trained since the process started.
+
+        The unit is samples if the script uses ftkit's DataLoader, and optimizer steps otherwise.
+        """
         made = self.local_step - (self._resumed_at or 0)
         return self._dealer.num_drawn if self._dealer.in_use else made
 
@@ -247,7 +250,10 @@ class DiLoCo:
 
     @property
     def _blocked(self) -> bool:
-        """Whether training cannot continue until the next round has finished."""
+        """Whether training must wait for the next synchronization.
+
+        This is the case if the script has called `sync`, or the replica has run out of samples.
+        """
         return self._syncing > 0 or self._needs_round
 
     def _look_in(self) -> None:
@@ -347,7 +353,11 @@ class DiLoCo:
         self._engine.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
 
     def _adopt(self) -> None:
-        """Load the global parameters into the model, and catch up with the other replicas' schedule."""
+        """Bring this replica in line with the others, for example after it has joined the job.
+
+        The shared weights are loaded into the model. The learning rate schedulers are moved to the job's
+        current step.
+        """
         self.last_round, healed = self._reported_place(), self._rounds.received
         self._take_global()
         self._round.since, self._round.merged = self._rounds.ahead, self.last_round.number
@@ -363,7 +373,10 @@ class DiLoCo:
         return self._rounds.place
 
     def _take_global(self) -> None:
-        """Load the global parameters into the model, discarding local updates that were not sent."""
+        """Reset the model to the weights that all replicas share.
+
+        Any training that has not been averaged with the other replicas is lost.
+        """
         reshard(self._modules)
         with self._round.still():
             self._global.adopt()

@@ -49,7 +49,10 @@ class Schedule:
             )
 
     def fragment(self, number: int) -> int:
-        """Return the index of the fragment that round `number` (0, 1, …) averages."""
+        """Return which part of the model is averaged in synchronization `number`, counted from 0.
+
+        The parts take turns.
+        """
         return number % self.num_fragments
 
     def interval(self, number: int) -> int:
@@ -180,5 +183,8 @@ def _refuse_unequal(
 
 
 def _has_mean(buffer: torch.Tensor) -> bool:
-    """Return True if a buffer can be averaged. A mask that holds -inf or the dtype's minimum cannot."""
+    """Return True if a buffer's values are small enough to be summed over the replicas.
+
+    An attention mask that holds -inf, for example, cannot be averaged.
+    """
     return bool((buffer.detach().float().abs() < _LARGEST).all())

@@ -47,7 +47,10 @@ class Request(NamedTuple):
     """A request from the training thread to start a round."""
 
     snapshot: bool
-    """Whether to copy the model's parameters now. If False, the replicas first wait for each other."""
+    """Whether the background thread should copy the model's weights right away.
+
+    If False, it first waits until all replicas are ready to synchronize. Training continues meanwhile.
+    """
     held: bool = False
     """Whether training pauses until this synchronization succeeds or fails.
 
@@ -80,9 +83,15 @@ class Handover(Generic[Place]):
         self.in_quorum = False
         """Whether the replicas are connected and up to date. If not, a quorum forms in the background."""
         self.failed = False
-        """Whether an attempt at the current round has failed. Training does not wait for the retries."""
+        """Whether the current synchronization has failed at least once.
+
+        The background thread retries it. Training normally continues during the retries.
+        """
         self.received = False
-        """Whether global parameters were received from peers and must be loaded into the model."""
+        """Whether another replica has sent its shared weights, and the model does not have them yet.
+
+        The training thread must then load these weights into the model.
+        """
         self.ahead = 0
         """How many optimizer steps the fastest replica had taken since the last synchronization.
 
@@ -100,7 +109,10 @@ class Handover(Generic[Place]):
         self.error: BaseException | None = None
         """The exception that stopped the round thread."""
         self.errand: Callable[[], None] | None = None
-        """A callback that the round thread has asked the training thread to run."""
+        """A function that the background thread wants the training thread to call, or None.
+
+        This is used to transfer the script's own state to a replica that joins.
+        """
         self._made = 0
         """The number of inner steps taken."""
         self._request: Request | None = None
@@ -133,9 +145,10 @@ class Handover(Generic[Place]):
         return self.state not in (State.RESTING, State.DONE)
 
     def end_step(self) -> bool:
-        """Count an inner step, and return True if the training thread has an event or a round to handle.
+        """Count one optimizer step, and return True if the training thread has something to handle.
 
-        This method runs in every inner step, so it takes no lock (invariant L4).
+        That could be an event from the background thread, or a result to write into the model. This method
+        runs after every step, so it takes no lock (invariant L4).
         """
         self._made += 1
         waits = self.state in (State.GATHERED, State.DONE) or self.received or self.wanted > 0
@@ -143,7 +156,10 @@ class Handover(Generic[Place]):
         return waits or self._made >= self._look_at
 
     def look(self) -> None:
-        """Process the events that take effect at this inner step."""
+        """Run the queued events from the background thread that are due at this optimizer step.
+
+        If the ranks are still agreeing on when to run an event, this call may first wait for them.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._made < self._pause_at)
             while self._news and self._news[0][0] <= self._made:
@@ -227,7 +243,7 @@ class Handover(Generic[Place]):
             self.state = State.DONE
 
     def gathered(self) -> None:
-        """Record that all replicas have arrived at the round."""
+        """Record that all replicas are ready to synchronize, so the model's weights can be copied."""
         self.state = State.GATHERED
 
     def copied(self) -> None:
@@ -250,7 +266,10 @@ class Handover(Generic[Place]):
 
     @property
     def requested(self) -> bool:
-        """Whether a request is pending and the training thread has processed all events."""
+        """Whether the background thread may pick up a request to synchronize.
+
+        There must be a request, and the training thread must have handled all earlier events.
+        """
         return not self._news and self._request is not None
 
     def take_request(self) -> Request:

@@ -104,7 +104,10 @@ class GlobalParameters:
         `merge` computes `weights * _keep + _own`. With 0, the weights are overwritten.
         """
         self._rest: list[torch.Tensor] = []
-        """The tensors that are not averaged. A joining replica also receives them."""
+        """Tensors that are never averaged, such as frozen parameters and masks.
+
+        A replica that joins the job receives them together with the shared weights.
+        """
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
         """The buffers that are not averaged, each paired with a copy.
 
@@ -112,7 +115,10 @@ class GlobalParameters:
         """
 
     def trained(self, fragment: int) -> torch.Tensor:
-        """Return the global values of a fragment's parameters, without its buffers."""
+        """Return the shared values of the trainable parameters in one part of the model.
+
+        The result is a flat view. It leaves out buffers such as BatchNorm statistics.
+        """
         return self.values[fragment][: sum(_numbers(p).numel() for p in self.fragments[fragment].parameters)]
 
     def views(self, fragment: int) -> list[torch.Tensor]:
@@ -199,7 +205,10 @@ class GlobalParameters:
 
     @torch.no_grad()
     def merge(self, fragment: int) -> None:
-        """Apply the result of the last round to the model."""
+        """Write the result of the last synchronization into one part of the model.
+
+        For a low-precision model, the rounding error is saved for the next synchronization.
+        """
         lost = self._lost[fragment]
         if self._keep:
             self._own[: len(lost)] += lost * self._keep
@@ -217,7 +226,10 @@ class GlobalParameters:
 
     @torch.no_grad()
     def take(self, fragment: int) -> None:
-        """Take the snapshot of a fragment's parameters."""
+        """Copy the current parameters of one part of the model into a scratch tensor.
+
+        The copy is used for averaging, so training can go on changing the model.
+        """
         for tensor, view in self._pairs(fragment, self._own, buffers=False):
             view.copy_(tensor)
 
@@ -310,7 +322,11 @@ class GlobalParameters:
     # -- healing and checkpoints ---------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, object]:
-        """Return the global parameters, outer optimizer state and unaveraged tensors, without copying."""
+        """Return the state that a joining replica needs. The tensors are not copied.
+
+        It holds the shared weights, the state of the outer optimizer, and the tensors that are never
+        averaged.
+        """
         return {
             "values": self.values,
             "optimizer": None if self.optimizer is None else self.optimizer.state_dict(),
@@ -318,7 +334,11 @@ class GlobalParameters:
         }
 
     def load_state_dict(self, state: Any) -> None:
-        """Load an outer state with matching fragment sizes, without changing the model."""
+        """Load the shared weights and the outer optimizer's state from the result of `state_dict`.
+
+        The model's trained parameters are not changed. Raises `FtkitError` if the saved parts of the model
+        have different sizes.
+        """
         values = state.get("values") if isinstance(state, dict) else None
         sizes = [v.numel() for v in self.values]
         if not isinstance(values, list) or [v.numel() for v in values] != sizes:
@@ -424,7 +444,10 @@ class GivenOptimizer:
 
     @torch.no_grad()
     def step(self, fragment: int, gradient: torch.Tensor) -> None:
-        """Update one fragment. The parameters of the other fragments have no gradient and are skipped."""
+        """Run the user's outer optimizer on one part of the model.
+
+        Only that part's parameters get a gradient, so the optimizer skips all other parameters.
+        """
         offset = 0
         for value in self._globals[fragment]:
             value.grad = gradient[offset : offset + value.numel()].view(value.shape)

@@ -58,7 +58,10 @@ class Round(Protocol[PlaceOf]):
         """Copy the model's current parameters into the snapshot for this round."""
 
     def prepare(self, peers: Peers) -> None:
-        """Process the copied snapshot while training continues."""
+        """Turn the copied weights into the update that this replica will send.
+
+        Training can continue meanwhile, because only the copy is used.
+        """
 
     def meet(self, peers: Peers) -> None:
         """Wait until all replicas have arrived at the round. Raises GroupError."""
@@ -122,7 +125,10 @@ class RoundThread(Generic[Place]):
         """Whether this replica has not started training yet."""
         self._handing_over = False
         self._asks = 0
-        """The number of rounds that this replica needs immediately."""
+        """How many synchronizations this replica still needs ahead of the schedule.
+
+        Before leaving the job, a replica needs one for each part of the model.
+        """
 
     # -- the training thread -------------------------------------------------------------------------
 
@@ -157,7 +163,10 @@ class RoundThread(Generic[Place]):
     # -- what the manager calls in `join`, on the round thread -----------------------------------------
 
     def load(self, state: object) -> None:
-        """Load received global parameters, and discard any earlier snapshot."""
+        """Load the shared weights that another replica has sent.
+
+        Any synchronization in progress here is abandoned, because it was based on the old weights.
+        """
         self._round.load(state)
         self._healed, self._stage = True, State.RESTING
 
@@ -283,7 +292,11 @@ class RoundThread(Generic[Place]):
         )
 
     def _attempt(self) -> None:
-        """Make one attempt at a round. The main loop retries a failed round."""
+        """Try once to average the model with the other replicas.
+
+        The replicas wait for each other, all-reduce their updates, and vote on whether to commit. If that
+        fails, this method returns and the main loop tries again.
+        """
         if self._stage is State.RESTING:
             self._begin()
         try:
@@ -319,7 +332,10 @@ class RoundThread(Generic[Place]):
             self._stage = State.GATHERING
 
     def _wait_for_snapshot(self) -> None:
-        """Ask the training thread for a snapshot at the end of its inner step, and wait for it."""
+        """Wait for the training thread to finish its current optimizer step, and then copy the weights.
+
+        Raises `GroupError` if training ends first.
+        """
         self.handover.tell(self.handover.gathered)
         self._peers.wait(lambda: self.handover.requested or self._closed)
         if not self.handover.requested:

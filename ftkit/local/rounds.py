@@ -41,7 +41,10 @@ class Place:
     The version consists of `number` and the id of the quorum that committed the parameters.
     """
     members: tuple[str, ...]
-    """The participating replicas in rank order; empty if this replica received the state from a peer."""
+    """The ids of the replicas that took part in the synchronization, in rank order.
+
+    It is empty if this replica did not take part and received the result from another replica.
+    """
     inner_steps: int
     """The job's official count of optimizer steps up to this synchronization.
 
@@ -88,9 +91,16 @@ class FragmentRound:
         (invariant L5).
         """
         self.inner_steps = 0
-        """The job-wide number of inner steps up to the last committed round, according to the schedule."""
+        """The job's official count of optimizer steps, as of the last completed synchronization.
+
+        Each scheduled synchronization adds its planned interval. Extra steps of fast replicas are not
+        counted.
+        """
         self.schedules: dict[str, Any] = {}
-        """The learning rate schedulers' state at an earlier round, saved by the training thread."""
+        """A saved state of the learning rate schedulers, for replicas that join or resume.
+
+        The training thread refreshes it after each scheduled synchronization.
+        """
         self.weight = 0
         """How much this replica counts in the weighted average.
 
@@ -98,7 +108,7 @@ class FragmentRound:
         DataLoader, it is the number of steps.
         """
         self.scheduled = False
-        """Whether the round is due according to the schedule on at least one replica."""
+        """Whether this is a regular synchronization, because some replica has taken enough steps for one."""
         self.asked_for = False
         """Whether all replicas have requested the round by calling `sync`."""
         self.stream: list[int] = [0, 0]
@@ -145,7 +155,10 @@ class FragmentRound:
         return 0 if self.scheduled and self.merged < self.number else self.since
 
     def asks(self) -> bool:
-        """Return True if this replica has no samples yet, and needs a round now to be assigned some."""
+        """Return True if this replica has no samples to train on yet.
+
+        Samples are assigned during a synchronization, so the replica needs one right away.
+        """
         return self._dealer.asks()
 
     # -- the round -----------------------------------------------------------------------------------
@@ -160,7 +173,11 @@ class FragmentRound:
         self.sound = not peers.in_group([broken])[0]
 
     def meet(self, peers: Peers) -> None:
-        """Wait until all replicas have arrived, and check that they agree on the last round's result."""
+        """Wait until all replicas are ready to synchronize, and check that their shared weights match.
+
+        Each replica compares its hash of the weights with that of the first replica. A replica that differs
+        fetches the state again. If it differs twice in a row, it raises `FtkitError`.
+        """
         mine = self._digest
         words = [
             self.scheduled,
@@ -210,7 +227,7 @@ class FragmentRound:
             torch.div(sent, share, out=own[:trained])
 
     def _exchange(self, peers: Peers, report: Report) -> dict[str, Report]:
-        """Exchange reports about the assigned samples with all replicas."""
+        """All-gather the replicas' reports of how many samples they have used and how many they want."""
         numbers = torch.zeros(len(self._members), len(report), dtype=torch.int64)
         numbers[self._members.index(peers.name)] = torch.tensor(report)
         peers.reduce([numbers])
