@@ -427,7 +427,7 @@ def test_per_step_loaders_and_optimizers_are_refused(replicas: Replicas, loads: 
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         if loads:
             ftkit.DataLoader(manager, list(range(10)))
-            with pytest.raises(ConfigError, match="'data': create ftkit's DataLoader after"):
+            with pytest.raises(ConfigError, match="'data'; create ftkit's DataLoader after"):
                 ftkit.DiLoCo(manager, model, optimizer)
         else:
             ftkit.DiLoCo(manager, model, optimizer)
