@@ -315,8 +315,10 @@ def _main() -> None:
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
     gc.disable()  # saves a quarter of the time for the imports
+    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # some of the modules are in `tests`
     for module in sys.argv[2:]:
         importlib.import_module(module)
+    del sys.path[0]
     _shorten_exit()
     gc.freeze()  # otherwise the collector of each child would write to all these objects, and so copy them
     gc.enable()
