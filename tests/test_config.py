@@ -408,7 +408,8 @@ def test_an_editor_knows_every_setting_and_its_type():
     told, settled = get_type_hints(SettingArguments), get_type_hints(Settings)
     own = ("min_replicas", "transport")  # `Manager` declares these arguments itself
     assert [*told] == [field.name for field in FIELDS if field.name not in own]
-    wider = {"etcd", "progress_timeout"}  # these accept more types than they are stored as
+    # These accept more types than they are stored as.
+    wider = {"etcd", "progress_timeout", "checkpoint_dir", "checkpoint_interval"}
     assert {name: told[name] for name in told if name not in wider} == {
         name: settled[name] | None for name in told if name not in wider
     }

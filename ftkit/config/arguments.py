@@ -5,6 +5,7 @@ These tools cannot derive the types from `Settings`. `tests/test_config.py` chec
 
 from __future__ import annotations
 
+from os import PathLike
 from typing import TypedDict
 
 
@@ -51,5 +52,10 @@ class SettingArguments(TypedDict, total=False):
     max_retries: int | None
     init_sync: bool | None
     digest_every: int | None
+    checkpoint_dir: str | PathLike[str] | None
+    checkpoint_every: int | None
+    checkpoint_interval: float | str | None
+    """A number of seconds, or a duration such as "10m"."""
+    checkpoint_keep: int | None
     keeper_log: str | None
     stats_interval: float | None

@@ -243,6 +243,18 @@ class Settings(DeprecatedSettingsNames):
         values.whole(0),
         50,
     )
+    checkpoint_dir: str | None = _setting(
+        "directory or URL (`s3://`, `gs://`) for checkpoints of the training state; the job resumes from the "
+        "newest one when no live replica has the state",
+        values.read_location,
+    )
+    checkpoint_every: int = _setting(
+        "write a checkpoint after each step whose number is a multiple of this; 0: never", values.whole(0), 0
+    )
+    checkpoint_interval: float = _setting(
+        "write a checkpoint when the last one is this old; 0: never", values.seconds(), 600.0
+    )
+    checkpoint_keep: int = _setting("number of checkpoints to keep; 0: all", values.whole(0), 3)
     keeper_log: str = _setting("lowest log level of the keeper", values.one_of(*values.LEVELS), "WARNING")
     stats_interval: float = _setting(
         "time between two publications of a member's stats", values.seconds(above=0), 10.0

@@ -114,6 +114,12 @@ def read_file(raw: object) -> str:
         raise ValueError(f"cannot be read: {error.strerror}") from None
 
 
+def read_location(raw: object) -> str:
+    """Read a URL or the path of a directory, which need not exist. Make a path absolute."""
+    text = read_text(os.fspath(raw) if isinstance(raw, os.PathLike) else raw)
+    return text if "://" in text else os.path.abspath(os.path.expanduser(text))
+
+
 def read_host(raw: object) -> str:
     """Read a host name or an address without a port, and remove the brackets around an IPv6 address."""
     text = read_name(raw).removeprefix("[").removesuffix("]")
