@@ -3,6 +3,7 @@
 #   make test    run the quick tests        make demo    watch a job survive the loss of a replica
 #   make check   lint, types and tests      make clean   remove the environments and build output
 #   make check-all  the check, plus the tests that install packages or repeat a scenario, plus `make timing`
+#   make check-deploy  run the recipes on real schedulers, containers and hosts; needs root, installs programs
 #   make timing  the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
 #   make docs    build the manual and the API reference into build/site
 #   make chaos   inject each fault into 2, 3 and 5 groups, then 100 kills, etcd faults and five seeds; verify the logs
@@ -23,10 +24,10 @@ TORCH  ?= 2.15.0
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 
-.PHONY: help venv test check check-all timing demo docs chaos soak newest emulated release clean
+.PHONY: help venv test check check-all check-deploy timing demo docs chaos soak newest emulated release clean
 
 help:
-	@sed -n '3,14s/^# \{0,1\}//p' Makefile
+	@sed -n '3,15s/^# \{0,1\}//p' Makefile
 
 venv: $(STAMP)
 
@@ -51,6 +52,9 @@ check: $(STAMP)
 
 check-all: $(STAMP)
 	@PYTHON=$(BIN)/python scripts/check --all $(ARGS)
+
+check-deploy: $(STAMP)
+	@$(BIN)/python -m pytest -m deploy --timeout 1200 $(ARGS)
 
 timing: $(STAMP)
 	@$(BIN)/python -m pytest --timing -m 'timing and not long' $(ARGS)
