@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 from ftkit.cli.checks import Finding, fail, ok, release, warn
 from ftkit.cli.connect import open_etcd
 from ftkit.config import Settings
-from ftkit.dashboard.text import count, size
+from ftkit.dashboard.text import count
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError
 
 if TYPE_CHECKING:
@@ -31,7 +31,6 @@ SLOW_S = 0.1
 
 If a slow etcd is under load, a lease of a few seconds may expire before it is renewed.
 """
-DEFAULT_QUOTA = 2 << 30
 MOST_OFFSET_S = 2.5
 
 
@@ -219,6 +218,8 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
 
     `own` is True if ftkit started this etcd.
     """
+    from ftkit.etcd.space import DEFAULT_QUOTA, REMEDY, Space  # This import loads grpc, so it is deferred.
+
     if not servers:
         yield warn("etcd version", "no server reports its version", "a proxy may be blocking status requests")
         return
@@ -236,20 +237,17 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
     else:
         yield ok("etcd cluster", f"{count(len(servers), 'server')} checked, the cluster has a leader")
     alarms = sorted({a for s in servers for a in s.alarms})
-    biggest = max(s.db_size for s in servers)
-    text = f"database of {size(biggest)}"
+    space = max((Space(s.db_size, s.quota or DEFAULT_QUOTA) for s in servers), key=lambda s: s.share)
+    text = str(space)
     if any(a.startswith("NOSPACE") for a in alarms):
-        advice = (
-            "etcdctl compact <revision>, etcdctl defrag, etcdctl alarm disarm; raise --quota-backend-bytes"
-        )
+        advice = f"{REMEDY}; then run `etcdctl alarm disarm`"
         yield fail("etcd space", f"NOSPACE alarm, etcd refuses writes; {text}", advice)
     elif alarms:
         yield fail(
             "etcd space", f"alarm: {', '.join(alarms)}", "see etcdctl alarm list, and etcd's documentation"
         )
-    elif biggest > 0.8 * DEFAULT_QUOTA:
-        advice = "near etcd's default limit of 2 GiB: compact and defragment, or raise --quota-backend-bytes"
-        yield warn("etcd space", text, advice)
+    elif space.is_low:
+        yield warn("etcd space", text, REMEDY)
     else:
         yield ok("etcd space", f"{text}, no alarms")
 

@@ -3,9 +3,9 @@
 A quorum is the agreed set of replica groups that train together.
 
 All members of a quorum commit each step together, so they are at the same step. Each member publishes its
-other metrics every few seconds (--stats-interval of `ftkit launch`), and the column `reported` shows their
-age. With local training, the table shows rounds and inner steps. For a group with several ranks, it shows
-which rank the others are waiting for.
+other metrics every few seconds (--stats-interval of `ftkit launch`), or less often in a large job, and the
+column `reported` shows their age. With local training, the table shows rounds and inner steps. For a group
+with several ranks, it shows which rank the others are waiting for.
 
 If the job is not training, the command shows what the replica groups are waiting for.
 """
@@ -50,6 +50,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print the status once, or repeatedly with --watch."""
+    from ftkit.etcd.space import SpaceGauge  # This import loads grpc, so it is deferred.
+
     if args.watch is not None and args.watch <= 0:
         raise ConfigError(f"--watch must be greater than 0 seconds, got {args.watch:g}")
     settings = settle(args)
@@ -60,9 +62,12 @@ def run(args: argparse.Namespace) -> int:
         if job.config is None:
             job.others = [name for name in names_of_jobs(etcd) if name != settings.job]
         found = report(job, settings.policy(), now=time.monotonic(), wall=time.time(), dater=dater)
+        if (space := gauge.read()) is not None and space.is_low:
+            found = msgspec.structs.replace(found, warnings=(*found.warnings, space.warning))
         return msgspec.json.encode(found).decode() if args.json else render(found)
 
     with open_etcd(settings) as etcd:
+        gauge = SpaceGauge(etcd)
         if args.watch is None:
             print(once())
             return 0

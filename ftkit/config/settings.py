@@ -257,7 +257,9 @@ class Settings(DeprecatedSettingsNames):
     checkpoint_keep: int = _setting("number of checkpoints to keep; 0: all", values.whole(0), 3)
     keeper_log: str = _setting("lowest log level of the keeper", values.one_of(*values.LEVELS), "WARNING")
     stats_interval: float = _setting(
-        "time between two publications of a member's stats", values.seconds(above=0), 10.0
+        "time between two publications of a member's stats; longer in jobs of more than 5 replica groups",
+        values.seconds(above=0),
+        10.0,
     )
 
     @classmethod

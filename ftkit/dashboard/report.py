@@ -110,6 +110,8 @@ class Report(Summary, frozen=True, kw_only=True):
     """The Unix time at which the report was made."""
     epoch_age_s: float | None
     members: tuple[Member, ...]
+    warnings: tuple[str, ...] = ()
+    """Problems that do not stop the job yet, such as an etcd that is filling up."""
 
 
 class Dater:

@@ -96,6 +96,7 @@ def render(report: Report) -> str:
         ("recently departed", report.departed),
         ("requests not yet acknowledged", report.requests),
         ("keys that cannot be read", report.broken),
+        ("warnings", report.warnings),
     ):
         if items:
             lines += ["", f"{title}:", *(f"  {item}" for item in items)]

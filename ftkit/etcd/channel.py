@@ -152,6 +152,11 @@ class Channel:
         """The number of consecutive requests that timed out."""
         self._closed = False
 
+    @property
+    def endpoint(self) -> str:
+        """The URL of the server that the next request goes to."""
+        return self.settings.endpoints[self._turn % len(self.settings.endpoints)]
+
     def close(self) -> None:
         """Close the channel; calls in flight end with an error."""
         with self._lock:
@@ -278,8 +283,7 @@ class Channel:
 
     def _connect(self) -> Any:
         """Build the etcd3 client for the current endpoint."""
-        endpoint = self.settings.endpoints[self._turn % len(self.settings.endpoints)]
-        host, _, port = endpoint.partition("://")[2].rpartition(":")
+        host, _, port = self.endpoint.partition("://")[2].rpartition(":")
         paths: dict[str, str] = {}
         if self.settings.tls:
             paths["ca_cert"] = self.settings.ca_cert or _system_ca()

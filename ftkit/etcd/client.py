@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ftkit.errors import EtcdError, EtcdUnavailable
+from ftkit.etcd import metrics
 from ftkit.etcd.channel import Channel, LeaseLost, rpc
 from ftkit.etcd.settings import EtcdSettings as EtcdSettings
 
@@ -84,6 +85,8 @@ class EtcdStatus:
     endpoint: str
     version: str = ""
     db_size: int = 0
+    quota: int = 0
+    """The database size at which the server refuses writes, or 0 if the server does not report it."""
     leader: int = 0
     member_id: int = 0
     cluster_id: int = 0
@@ -236,7 +239,7 @@ class Etcd:
     # -- servers -----------------------------------------------------------------------------------
 
     def status(self) -> tuple[EtcdStatus, ...]:
-        """Request the status of all servers in parallel, which takes at most 4 s."""
+        """Request the status of all servers in parallel."""
         endpoints = self.settings.endpoints
         with concurrent.futures.ThreadPoolExecutor(len(endpoints)) as pool:
             return tuple(pool.map(lambda e: _status(self.settings, e), endpoints))
@@ -284,6 +287,7 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
             endpoint=endpoint,
             version=answer.version,
             db_size=int(answer.dbSize),
+            quota=metrics.number(metrics.page(only, endpoint, "/metrics"), metrics.QUOTA),
             leader=int(answer.leader),
             member_id=int(answer.header.member_id),
             cluster_id=int(answer.header.cluster_id),

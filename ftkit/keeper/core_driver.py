@@ -156,6 +156,11 @@ class CoreDriver:
         """Whether this group has been asked to leave."""
         return self._core.was_asked
 
+    @property
+    def num_members(self) -> int:
+        """The number of live replica groups in the job, including those outside the quorum."""
+        return len(self._core.seen.members)
+
     def complaint(self) -> int:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
         return self._core.complaint()

@@ -27,6 +27,7 @@ from ftkit.etcd.keys import JobKeys
 from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import Admission, Admitted, own_config
 from ftkit.keeper.core_driver import CoreDriver
+from ftkit.keeper.etcd_space import SpaceWarner
 from ftkit.keeper.hangs import HangMonitor
 from ftkit.keeper.job_size import JobSize
 from ftkit.keeper.liveness import LivenessMonitor
@@ -97,13 +98,14 @@ class Keeper:
         """The last etcd error and its time. The text is cleared when etcd answers again."""
         self._herald = Herald(*request.launch)
         self._stats = StatsSchedule(settings.stats_interval)
+        self._space = SpaceWarner(etcd)
         self._stall = StallClock(settings.timeout)
         self._hangs = HangMonitor(settings)
         self._speaks = False
         """Whether this group comes first in the current quorum's list of members.
 
         That group publishes its metrics right after the quorum's first step, without waiting for the regular
-        interval.
+        interval. It also checks how full etcd is.
         """
         self._progress: ProgressReader | None = None
         self._progress_file = request.progress_file
@@ -344,6 +346,8 @@ class Keeper:
         self._core.look()
         self._size.refresh()
         self._publish()
+        if self._speaks:
+            self._space.check()
         for rank, peer in self._ranks.items():
             if rank not in self._stopped:  # A suspended rank does not read its connection.
                 tell(peer, msg.Heartbeat(etcd_age_s=self._core.etcd_age()))
@@ -365,7 +369,8 @@ class Keeper:
         section = (
             first.section_name if now - first.since >= HEARTBEAT_S else ""
         )  # Short ones are not worth a write.
-        last = self._stats.due(first, (*news, bool(stalled_s), bool(hang), section), now)
+        self._stats.resize(self._core.num_members, is_first=self._speaks)
+        last = self._stats.due(first, (*news, bool(hang)), (bool(stalled_s), section), now)
         if last is not None:
             ranks = [self._read_progress(rank) for rank in range(self._settings.group_world_size)]
             behind = describe_behind(ranks, self._stopped, now)

@@ -1,7 +1,7 @@
 """Compute and schedule the metrics under `stats/<replica_id>`: step rate, step times and lagging ranks.
 
-The metrics are published every `stats_interval` seconds, and immediately after an important change. `ftkit
-status` and the dashboard display them, and no member reads them. This module does no I/O.
+The metrics are published every `stats_interval` seconds, less often in a large job, and immediately after an
+important change. `ftkit status` and the dashboard display them. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,6 +17,10 @@ FOLLOW_UP_S = 2.0
 
 The metrics are first published at the change itself. Only the second publication can show the new step rate.
 """
+SHARED_WRITES = 4
+"""The publications per `stats_interval` of all groups together, apart from the quorum's first member."""
+ROUTINE_BURST = 8
+"""The number of routine changes in a row, such as the start of a section, that are published at once."""
 BEHIND_S = 2.0
 """The seconds that the other ranks of a group must wait for a rank before it is reported as lagging."""
 
@@ -103,35 +107,53 @@ class StallClock:
 class StatsSchedule:
     """A timer that decides when to publish a group's metrics.
 
-    It also remembers the progress at the last publication, from which rates such as steps per second are
-    computed.
+    etcd keeps every write until its history is compacted, so the writes of the whole job are limited. The
+    quorum's first member publishes once per interval, which keeps the job's step up to date. The other groups
+    share `SHARED_WRITES` publications per interval.
+
+    The timer also remembers the progress at the last publication, from which rates such as steps per second
+    are computed.
     """
 
     def __init__(self, interval_s: float) -> None:
-        self._interval_s = interval_s
+        self._base_s = self._interval_s = interval_s
         self._before, self._at = RankProgress(), time.monotonic()
-        self._next = 0.0
+        self._follows_up = False
         self._news: object = None
+        self._routine: object = None
+        self._credit = float(ROUTINE_BURST)
+        """The number of changes of `routine` that may still be published early."""
 
-    def due(self, progress: RankProgress, news: object, now: float) -> tuple[RankProgress, float] | None:
+    def resize(self, num_groups: int, *, is_first: bool) -> None:
+        """Adapt the interval to the size of the job, and to whether this is the quorum's first member."""
+        self._interval_s = self._base_s * (1.0 if is_first else max(1.0, (num_groups - 1) / SHARED_WRITES))
+
+    def due(
+        self, progress: RankProgress, news: object, routine: object, now: float
+    ) -> tuple[RankProgress, float] | None:
         """Return None if it is too early to publish the metrics.
 
         Otherwise return two values: rank 0's progress at the previous publication, and the seconds since
         then.
 
-        Three things make the metrics due at once:
+        These things make the metrics due at once:
 
-        * `news` differs from its value at the previous publication.
+        * `news` differs from its value at the previous publication. It must change only with a fault or a
+          membership change.
         * The rank has copied training state from a peer.
         * The rank has committed its first step.
+        * `routine` differs from its value at the previous publication. It may change in every step, so after
+          `ROUTINE_BURST` changes in a row, it causes only one publication per interval.
         """
-        news = (news, progress.bytes_healed, progress.committed > 0)
-        if news != self._news:
-            self._next = now + min(self._interval_s, FOLLOW_UP_S)
-        elif now >= self._next:
-            self._next = now + self._interval_s
-        else:
-            return None
-        last = self._before, now - self._at
-        self._news, self._before, self._at = news, progress, now
+        news, passed_s = (news, progress.bytes_healed, progress.committed > 0), now - self._at
+        credit = min(ROUTINE_BURST, self._credit + passed_s / self._interval_s)
+        is_news = news != self._news
+        wait_s = min(self._interval_s, FOLLOW_UP_S) if self._follows_up else self._interval_s
+        if not is_news and passed_s < wait_s:
+            if routine == self._routine or credit < 1:
+                return None
+            credit -= 1
+        last = self._before, passed_s
+        self._news, self._routine, self._before, self._at = news, routine, progress, now
+        self._credit, self._follows_up = credit, is_news
         return last

@@ -1,0 +1,56 @@
+"""Read an etcd server's HTTP pages, which it serves on its client port next to gRPC.
+
+The pages need no etcd user. They provide what gRPC does not: before 3.6 etcd reports its quota only in
+`/metrics`, and 3.6.0 to 3.6.11 answer a status request only for the root user.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+import ssl
+from urllib.parse import urlsplit
+
+from ftkit.etcd.settings import EtcdSettings
+
+logger = logging.getLogger(__name__)
+
+SIZE = "etcd_mvcc_db_total_size_in_bytes"
+QUOTA = "etcd_server_quota_backend_bytes"
+_MOST_BYTES = 8 << 20
+
+
+def page(settings: EtcdSettings, endpoint: str, path: str) -> str:
+    """Return the body of an HTTP page of one server, or "" if the server does not serve it."""
+    import http.client  # This import would delay the start of every keeper.
+
+    address, timeout_s = urlsplit(endpoint).netloc, settings.timeout_s
+    try:
+        if settings.tls:
+            context = ssl.create_default_context(cafile=settings.ca_cert or None)
+            if settings.cert:
+                context.load_cert_chain(settings.cert, settings.key)
+            connection: http.client.HTTPConnection = http.client.HTTPSConnection(
+                address, timeout=timeout_s, context=context
+            )
+        else:
+            connection = http.client.HTTPConnection(address, timeout=timeout_s)
+        with contextlib.closing(connection):
+            connection.request("GET", path)
+            return connection.getresponse().read(_MOST_BYTES).decode(errors="replace")
+    except (OSError, http.client.HTTPException) as error:
+        logger.debug("cannot read %s%s: %s", endpoint, path, error)
+        return ""
+
+
+def number(metrics: str, name: str) -> int:
+    """Return the value of a metric without labels from the text of `/metrics`, or 0 if it is missing."""
+    found = re.search(rf"^{name} (\d+(?:\.\d+)?(?:e\+\d\d)?)$", metrics, re.MULTILINE)
+    return int(float(found[1])) if found else 0
+
+
+def label(metrics: str, name: str) -> str:
+    """Return the value of a metric's first label from the text of `/metrics`, or "" if it is missing."""
+    found = re.search(rf'^{name}\{{\w+="([^"]*)"', metrics, re.MULTILINE)
+    return found[1] if found else ""
