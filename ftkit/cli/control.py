@@ -36,11 +36,17 @@ _FEW = 10
 
 The check detects whether one of those groups is being drained or evicted at the same time.
 """
+_TO_LEAVE = ("drain", "evict")
+
+
+def add_replica(parser: argparse.ArgumentParser) -> None:
+    """Add the argument that names the replica group."""
+    parser.add_argument("replica", help="the replica group's id, e.g. trainer-1 (see ftkit status)")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the flags that all requests share."""
-    parser.add_argument("replica", help="the replica group's id, e.g. trainer-1 (see ftkit status)")
+    """Declare the flags that `drain` and `evict` share."""
+    add_replica(parser)
     text = "how long to wait; an unacknowledged request is then withdrawn (default: 30)"
     parser.add_argument(
         "--timeout", dest="wait_s", type=argument(read_duration), default=30.0, metavar="S", help=text
@@ -86,7 +92,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _until(look: Callable[[], T | None], wait_s: float) -> T | None:
+def until(look: Callable[[], T | None], wait_s: float) -> T | None:
     """Call `look` until it returns something other than None, and return that value.
 
     Return None after `wait_s` seconds. EtcdUnavailable is ignored until then, and raised afterwards.
@@ -115,7 +121,7 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
     found = others()
     if found is None:
         print(f"waiting until another replica group trains: {name} is the last one", file=sys.stderr)
-        found = _until(others, wait_s)
+        found = until(others, wait_s)
     if found is None:
         raise FtkitError(
             f"{name} alone holds the state of the training, which would be lost. Start another replica "
@@ -132,7 +138,7 @@ def _others(job: Job, name: str) -> list[str] | None:
     """
     holders = [] if job.finished is not None else holders_of_state(job)
     leaving = {r for r, ticket in job.tickets.items() if ticket.leaving}
-    leaving |= {control.replica_id for control in job.control.values()}
+    leaving |= {control.replica_id for control in job.control.values() if control.what in _TO_LEAVE}
     others = [other for other in holders if other != name and other not in leaving]
     return others if others or name not in holders else None
 
@@ -153,6 +159,24 @@ def holders_of_state(job: Job) -> list[str]:
     return holders
 
 
+def not_live(etcd: Etcd, job: str, name: str) -> FtkitError:
+    """Return the error for a request to an unknown replica group. Its message lists the live groups."""
+    members = JobKeys(job).members
+    live = [kv.key.removeprefix(members) for kv in etcd.list(members)[0]]
+    shown = ", ".join(live[:10]) + (f" and {len(live) - 10} more" if len(live) > 10 else "")
+    there = f"the live groups are: {shown}" if live else "no replica group is live"
+    return FtkitError(f"job {job} has no live replica group {name}; {there}")
+
+
+def new_request(what: str, name: str) -> Control:
+    """Return a request to a replica group, signed with the names of this user and this host."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError, ImportError):  # A user in a container may have no name.
+        user = "unknown"
+    return Control(what=what, replica_id=name, by=f"{user}@{socket.gethostname()}", time=time.time())
+
+
 def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> str:
     """Write a drain or evict request for the replica group `name` to etcd.
 
@@ -164,21 +188,14 @@ def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> s
     keys = JobKeys(job)
     found = etcd.get(keys.member_of(name))
     if found is None:
-        live = [kv.key.removeprefix(keys.members) for kv in etcd.list(keys.members)[0]]
-        shown = ", ".join(live[:10]) + (f" and {len(live) - 10} more" if len(live) > 10 else "")
-        there = f"the live groups are: {shown}" if live else "no replica group is live"
-        raise FtkitError(f"job {job} has no live replica group {name}; {there}")
+        raise not_live(etcd, job, name)
     record = decode(found.value, Record)
     if isinstance(record, str):
         raise FtkitError(f"the record of {name} cannot be read: {record}")
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # A user in a container may have no name.
-        user = "unknown"
-    control = Control(what=what, replica_id=name, by=f"{user}@{socket.gethostname()}", time=time.time())
+    control = new_request(what, name)
     # Write only if the incarnation is unchanged, so that its successor does not receive the request.
     same = [Unchanged(found.key, found.mod_revision)]
-    same += [Unchanged(keys.control_of(w, r), 0) for r in islice(others, _FEW) for w in ("drain", "evict")]
+    same += [Unchanged(keys.control_of(w, r), 0) for r in islice(others, _FEW) for w in _TO_LEAVE]
     if not etcd.txn(same, [Put(keys.control_of(what, name), encode(control))]).succeeded:
         raise FtkitError(f"{name} or another group changed concurrently; check ftkit status and try again")
     return record.incarnation
@@ -205,7 +222,7 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
 
     outcome: str | None = None
     try:
-        outcome = _until(noted, wait_s)
+        outcome = until(noted, wait_s)
     finally:
         if outcome != "acknowledged":
             # A leftover request would apply to the next incarnation.
@@ -216,14 +233,14 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
             "The group's keeper may be cut off from etcd; check ftkit status, or increase --timeout"
         )
     if args.wait or args.wait_back:
-        outcome = _until(left, wait_s)
+        outcome = until(left, wait_s)
     if outcome is None:
         raise FtkitError(
             f"{name} acknowledged the {what} request but has not left within {wait_s:g} s; "
             "it leaves at its next step boundary (see ftkit status)"
         )
     if args.wait_back:
-        outcome = _until(back, wait_s)
+        outcome = until(back, wait_s)
     if outcome is None:
         raise FtkitError(
             f"{name} has left, but is not training again after {wait_s:g} s: check its log before "

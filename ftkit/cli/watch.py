@@ -21,7 +21,7 @@ import msgspec
 from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
 from ftkit.config import argument
 from ftkit.config.values import read_duration
-from ftkit.dashboard.text import clock
+from ftkit.dashboard.text import clock, plain
 from ftkit.dashboard.timeline import Moment, Timeline
 from ftkit.errors import ConfigError
 
@@ -98,5 +98,9 @@ def run(args: argparse.Namespace) -> int:
 def _print(moment: Moment, as_json: bool) -> None:
     now = time.time()
     moment = moment.stamped(now)
-    text = msgspec.json.encode(moment).decode() if as_json else f"{clock(moment.time, now)}  {moment.text}"
+    text = (
+        msgspec.json.encode(moment).decode()
+        if as_json
+        else f"{clock(moment.time, now)}  {plain(moment.text)}"
+    )
     print(text, flush=True)

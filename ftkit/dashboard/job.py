@@ -6,16 +6,16 @@ most when something is broken.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
 from ftkit.errors import EtcdAuthError
-from ftkit.etcd.keys import KINDS, ROOT, JobKeys, Stats
+from ftkit.etcd.keys import KINDS, JobKeys, Stats
 
 if TYPE_CHECKING:
     from ftkit.etcd.client import Etcd
@@ -83,12 +83,9 @@ def read(etcd: Etcd, name: str) -> Job:
 
 def names_of_jobs(etcd: Etcd) -> list[str]:
     """Return the names of the first few jobs. Only one key per job is read, because a job can have many."""
-    from ftkit.etcd.client import prefix_end  # This import is slow, so it is deferred.
+    from ftkit.etcd.jobs import job_names  # This import is slow, so it is deferred.
 
-    names: list[str] = []
-    start = ROOT
-    with contextlib.suppress(EtcdAuthError):  # The user may have access to only one job.
-        while len(names) < _FEW and (key := etcd.first_key(start, prefix_end(ROOT))):
-            names.append(key.removeprefix(ROOT).partition("/")[0])
-            start = prefix_end(JobKeys(names[-1]).prefix)
-    return names
+    try:
+        return list(islice(job_names(etcd), _FEW))
+    except EtcdAuthError:  # The user may have access to only one job.
+        return []

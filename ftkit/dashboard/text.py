@@ -32,10 +32,14 @@ def clock(when: float | None, now: float) -> str:
         return "?       "
 
 
+def plain(text: str) -> str:
+    """Escape line breaks and terminal control characters, so that a user's text is shown as it is."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in text)
+
+
 def clip(text: str) -> str:
     """Truncate a string for display and escape its terminal control characters."""
-    cut = text if len(text) <= TEXT else f"{text[:TEXT]} …"
-    return cut if cut.isprintable() else "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in cut)
+    return plain(text if len(text) <= TEXT else f"{text[:TEXT]} …")
 
 
 def state_label(state: str) -> str:
@@ -62,6 +66,7 @@ def size(num_bytes: float) -> str:
 
 def table(rows: Sequence[Sequence[str]]) -> list[str]:
     """Format rows as aligned columns without trailing spaces."""
+    rows = [list(map(plain, row)) for row in rows]
     widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
     return ["  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in rows]
 
@@ -75,7 +80,7 @@ def headline(summary: Summary, now: float) -> str:
         head += f", quorum {summary.epoch}{age}{why}"
     if summary.step is not None:
         head += f", {'round' if summary.local else 'step'} {summary.step}"
-        head += "" if summary.step_time is None else f" ({_ago(now, summary.step_time)})"
+        head += "" if summary.step_time is None else f" ({ago(now, summary.step_time)})"
     return head
 
 
@@ -100,10 +105,10 @@ def render(report: Report) -> str:
     ):
         if items:
             lines += ["", f"{title}:", *(f"  {item}" for item in items)]
-    return "\n".join(lines)
+    return "\n".join(map(plain, lines))
 
 
-def _ago(now: float, when: float | None) -> str:
+def ago(now: float, when: float | None) -> str:
     """Format the age of a timestamp."""
     return "-" if when is None else f"{duration(max(0.0, now - when))} ago"
 
@@ -112,16 +117,16 @@ def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, 
     """Return the columns of the member table, without the columns that do not apply to this job."""
     rates = [m.inner_steps_per_s if local else m.steps_per_s for m in members]
     cells = {
-        "rank": [_known(m.rank) for m in members],
+        "rank": [known(m.rank) for m in members],
         "replica": [m.replica_id for m in members],
         "ranks": [str(m.num_ranks) for m in members],
-        "round" if local else "step": [_known(m.step) for m in members],
-        "inner steps": [_known(m.inner_steps) for m in members],
+        "round" if local else "step": [known(m.step) for m in members],
+        "inner steps": [known(m.inner_steps) for m in members],
         "inner/s" if local else "steps/s": ["-" if r is None else f"{r:.2f}" for r in rates],
         "compute": [_milliseconds(m.compute_s) for m in members],
         "wait": [_milliseconds(m.wait_s) for m in members],
         "healed": [size(m.bytes_healed) if m.bytes_healed else "-" for m in members],
-        "reported": [_ago(now, m.time) for m in members],
+        "reported": [ago(now, m.time) for m in members],
         "process": [f"{m.host}:{m.pid}" if m.live else "-" for m in members],
         "note": [remark(m) or m.phase for m in members],
     }
@@ -132,7 +137,8 @@ def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, 
     return cells
 
 
-def _known(number: int | None) -> str:
+def known(number: int | None) -> str:
+    """Format a number that may be unknown."""
     return "-" if number is None else str(number)
 
 

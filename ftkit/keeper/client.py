@@ -31,6 +31,7 @@ from ftkit.core.model import Quorum
 from ftkit.errors import EtcdUnavailable, FtkitError, KeeperError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import make_progress_memory, progress_path
+from ftkit.keeper.stacks import StackResponder
 from transport.net import MAX_FRAME, Connection, connect
 
 logger = logging.getLogger(__name__)
@@ -117,6 +118,7 @@ class KeeperClient:
         self._is_over = False
         """Whether the replica group has ended, so that its keeper will exit and must not be replaced."""
         self._reader: threading.Thread | None = None
+        self._stacks: StackResponder | None = None
 
     # -- used by the trainer -----------------------------------------------------------------------
 
@@ -195,6 +197,8 @@ class KeeperClient:
         reader = self._reader
         if reader is not None and reader is not threading.current_thread():
             reader.join(timeout_s)
+        if self._stacks is not None:
+            self._stacks.close()
         if self._progress is not None:
             os.close(self._progress)
             self._progress = None
@@ -307,6 +311,21 @@ class KeeperClient:
             for message in self._sent.values():
                 _tell(connection, message)
             self._connection = connection
+        self._offer_stacks()
+
+    def _offer_stacks(self) -> None:
+        """Open the connection on which the keeper asks for this rank's stacks. Training does not need it."""
+        assert self._address is not None, "connected"
+        host, port, secret = self._address.host, self._address.port, self._address.secret.encode()
+        try:
+            self._stacks = StackResponder(
+                self._rank,
+                lambda hello: connect(
+                    host, port, secret, deadline=time.monotonic() + _SILENCE_S, hello=hello
+                ),
+            )
+        except OSError as error:
+            logger.info("the keeper will not be able to report the stacks of this rank: %s", error)
 
     # -- the keeper's process ----------------------------------------------------------------------
 

@@ -1,17 +1,14 @@
-"""Watch the progress of a group's ranks for a hang, and make hung ranks print their stacks.
+"""Watch the progress of a group's ranks for a hang.
 
 The keeper does this, because a hung trainer may hold the GIL. `core/hang.py` makes the decision.
 """
 
 from __future__ import annotations
 
-import contextlib
-import signal
 from collections.abc import Mapping
 
 from ftkit.config import Settings
 from ftkit.core.hang import PATIENCE, Activity, HangDetector, Verdict
-from ftkit.keeper.linux import signal_thread
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 SECTION_TIMEOUTS = 10
@@ -27,26 +24,9 @@ Each rank has a watchdog thread that writes regular reports. That thread cannot 
 """
 
 
-def stack_signal() -> int:
-    """Return the signal on which a rank prints its stacks. Schedulers and frameworks do not use it."""
-    return signal.SIGRTMIN + 11
-
-
 def patience_s(settings: Settings) -> float:
     """Return the number of seconds after which a wait for peers suggests that one of them hangs."""
     return PATIENCE * min(settings.timeout, settings.collective_timeout)
-
-
-def print_stacks(pid: int, progress: RankProgress | None) -> None:
-    """Send a signal that makes a rank print all its thread stacks to stderr, even while the GIL is held.
-
-    The signal goes to the rank's watchdog thread, so that no system call of the script is interrupted. The
-    signal handler may crash the process if other threads are running Python code, so ranks that are not stuck
-    on the GIL get the message `PrintStacks` instead.
-    """
-    if progress is not None and progress.watchdog:
-        with contextlib.suppress(OSError):
-            signal_thread(pid, progress.watchdog, stack_signal())
 
 
 class HangMonitor:

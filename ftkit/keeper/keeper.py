@@ -36,6 +36,7 @@ from ftkit.keeper.processes import pid_space
 from ftkit.keeper.progress import ProgressReader, RankProgress
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
 from ftkit.keeper.replica_group import ReplicaGroup
+from ftkit.keeper.stack_requests import StackRequests
 from ftkit.keeper.stats import StallClock, StatsSchedule, derive, describe_behind
 from transport.net import Peer
 
@@ -130,6 +131,7 @@ class Keeper:
             on_error=self._on_error,
         )
         self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
+        self._stacks = StackRequests(etcd, self._keys, self._name, settings.group_world_size)
         self._liveness = LivenessMonitor(
             self._loop,
             self._on_end,
@@ -139,7 +141,7 @@ class Keeper:
             read=self._read_progress,
             mutex=lambda rank: None if self._progress is None else self._progress.mutex(rank),
             on_progress=self._on_progress,
-            ask_for_stacks=lambda: self._tell_all(msg.PrintStacks()),
+            log_stacks=self._stacks.log,
         )
         self._server = listen_for_ranks(
             # A single rank is always on this machine.
@@ -148,6 +150,7 @@ class Keeper:
             request.secret,
             heard=lambda *heard: self._soon(self._on_message, *heard),
             left=lambda *left: self._soon(self._on_close, *left),
+            for_stacks=self._stacks.collector.add,
         )
         self.port = self._server.port
         self._parent = request.parent
@@ -194,6 +197,7 @@ class Keeper:
     # -- the core ----------------------------------------------------------------------------------
 
     def _on_handled(self, event: ev.Event) -> None:
+        self._stacks.note(event)
         if isinstance(event, ev.Held) and event.member and not self._is_member:
             self._is_member = True
             self._welcome()

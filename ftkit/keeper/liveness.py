@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from ftkit.keeper.hangs import SECTION_TIMEOUTS, SILENT_S, print_stacks
+from ftkit.keeper.hangs import SECTION_TIMEOUTS, SILENT_S
 from ftkit.keeper.linux import open_pidfd, send_signal
 from ftkit.keeper.processes import exit_status, is_ending, process_state
 from ftkit.keeper.progress import RankProgress, StepPhase
@@ -29,8 +29,8 @@ from ftkit.keeper.robust_mutex import RobustMutex
 logger = logging.getLogger(__name__)
 
 CHECK_S = 0.1
-_PRINT_S = 0.3
-"""The seconds that hung ranks get to print their stacks before they are killed."""
+_STACKS_S = 3.0
+"""The most seconds that hung ranks get to send their stacks before they are killed."""
 _MOST_S = 0.3
 """The most seconds that one check adds to the timers for hangs and suspensions.
 
@@ -77,7 +77,7 @@ class LivenessMonitor:
         read: Callable[[int], RankProgress | None],
         mutex: Callable[[int], RobustMutex | None] = lambda _: None,
         on_progress: Callable[[dict[int, RankProgress], float], None] = lambda ranks, passed_s: None,
-        ask_for_stacks: Callable[[], None] = lambda: None,
+        log_stacks: Callable[[], threading.Thread | None] = lambda: None,
     ) -> None:
         self._loop = loop
         self._on_end = on_end
@@ -86,7 +86,9 @@ class LivenessMonitor:
         self._progress_timeout = progress_timeout
         self._read = read
         self._mutex = mutex
-        self._ask_for_stacks = ask_for_stacks
+        self._log_stacks = log_stacks
+        """A callback that starts logging the ranks' stacks, and returns the thread that does so."""
+        self._logging: threading.Thread | None = None
         self._on_progress = on_progress
         """A callback that receives each running rank's progress and the seconds since the last check."""
         self._processes: dict[int, _Process] = {}
@@ -117,16 +119,15 @@ class LivenessMonitor:
 
     def kill(self) -> None:
         """Kill all monitored processes. Using pidfds makes this safe against pid reuse."""
+        if self._logging is not None:
+            self._logging.join(_STACKS_S)  # Another thread writes the proof of death meanwhile.
         for process in self._processes.values():
             with contextlib.suppress(ProcessLookupError):
                 send_signal(process.descriptor, signal.SIGKILL)
 
     def print_stacks(self) -> None:
-        """Make all ranks print the stacks of their threads."""
-        self._ask_for_stacks()
-        for rank, process in self._processes.items():
-            if not process.has_ended and process.silent_s >= SILENT_S:
-                print_stacks(process.pid, self._read(rank))
+        """Start logging the stacks of all ranks. `kill` waits for them."""
+        self._logging = self._log_stacks()
 
     def _wait_released(self, rank: int, process: _Process, mutex: RobustMutex) -> None:
         """Wait for a rank's process to exit, and then report the exit. This runs on a separate thread.
@@ -211,7 +212,6 @@ class LivenessMonitor:
             process.busy_s = -math.inf
             self.print_stacks()
             self._on_end(rank, f"hung after step {progress.version.step} for {limit_s:g} s ({name})")
-            time.sleep(_PRINT_S)  # Another thread writes the proof of death meanwhile.
             self.kill()
 
 

@@ -149,9 +149,5 @@ class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
     """The keeper's notice to a rank that the group's exit is recorded in etcd and the keeper is exiting."""
 
 
-class PrintStacks(msgspec.Struct, frozen=True, tag="print_stacks"):
-    """The keeper's request to a rank to print the stacks of all its threads, because its group hangs."""
-
-
 ToKeeper: TypeAlias = Hello | Size | RankEvent
-ToRank: TypeAlias = Welcome | RankEffect | Heartbeat | Refused | Gone | PrintStacks
+ToRank: TypeAlias = Welcome | RankEffect | Heartbeat | Refused | Gone

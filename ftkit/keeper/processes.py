@@ -46,6 +46,12 @@ def process_state(pid: int) -> str:
     return "".join(_stat(f"/proc/{pid}")[:1])
 
 
+def handles_signal(number: int) -> bool:
+    """Return True if this process has a handler for a signal, even one that a C library has installed."""
+    fields = _stat("/proc/self")
+    return bool(fields) and bool(int(fields[31]) >> (number - 1) & 1)
+
+
 def parent_of(pid: int) -> int | None:
     """Return the pid of a process's current parent, or None if the process is gone."""
     fields = _stat(f"/proc/{pid}")

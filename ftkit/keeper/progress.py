@@ -79,8 +79,7 @@ class RankProgress(msgspec.Struct):
     watchdog: int = 0
     """The kernel's id of the rank's watchdog thread, or 0.
 
-    That background thread keeps `pending` and `blocked` up to date. The keeper signals it to make a hung rank
-    print its stacks.
+    That background thread keeps `pending` and `blocked` up to date.
     """
     section_s: float = 0.0
     """The time limit in seconds of the `Manager.section` block that the script is in, or 0 for none."""

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import errno
+import socket
 import time
 from collections.abc import Callable
 
@@ -25,20 +26,27 @@ def listen_for_ranks(
     secret: str,
     heard: Callable[[Peer, msg.ToKeeper], None],
     left: Callable[[Peer, str], None],
+    for_stacks: Callable[[socket.socket, bytes], None] | None = None,
 ) -> Server:
     """Start the server to which the group's ranks connect.
 
     The server's thread calls `heard` with each message from a rank. When a connection closes, the thread
-    calls `left` with the reason.
+    calls `left` with the reason. A connection that identifies itself in the handshake is for stacks, and the
+    thread hands it to `for_stacks`.
     """
     deadline = time.monotonic() + (_PORT_S if port else 0.0)
 
     def decode(peer: Peer, body: bytes) -> None:
         heard(peer, _FROM_RANK.decode(body))
 
+    def joined(peer: Peer, hello: bytes) -> None:
+        if hello and for_stacks is not None:
+            for_stacks(peer.sock, hello)
+            server.take(peer)
+
     while True:
         try:
-            server = Server(secret.encode(), host, port, heard=decode, left=left, lost_s=10)
+            server = Server(secret.encode(), host, port, joined=joined, heard=decode, left=left, lost_s=10)
         except OSError as error:
             # Since the previous keeper died, an outgoing connection may have temporarily taken its port.
             if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:

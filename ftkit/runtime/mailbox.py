@@ -6,7 +6,6 @@ newest message of each kind and makes no decisions.
 
 from __future__ import annotations
 
-import faulthandler
 import math
 import threading
 import time
@@ -17,12 +16,6 @@ from ftkit.core import events as ev
 from ftkit.core.model import newest_quorums
 from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
-
-STDERR = 2
-"""The file descriptor for stack dumps.
-
-`sys.stderr` is not used, because it may have been replaced by an object without a file descriptor.
-"""
 
 QUIET_S = 1.5
 """A gap between keeper heartbeats of this many seconds suggests that this process was suspended.
@@ -90,8 +83,6 @@ class Mailbox:
 
     def deliver(self, message: msg.ToRank) -> None:
         """Store one message from the keeper, and run its callback."""
-        if isinstance(message, msg.PrintStacks):
-            faulthandler.dump_traceback(STDERR, all_threads=True)
         with self._changed:
             if isinstance(message, ev.Offer):
                 self.offer, self.offered = message, max(self.offered, message.quorum.id)

@@ -5,8 +5,6 @@ It only aborts work in flight. The recovery that follows runs on the training th
 
 from __future__ import annotations
 
-import contextlib
-import faulthandler
 import logging
 import math
 import os
@@ -15,8 +13,8 @@ import time
 from collections.abc import Callable
 
 from ftkit.groups.ballots import ALL
-from ftkit.keeper.hangs import patience_s, stack_signal
-from ftkit.runtime.mailbox import STDERR
+from ftkit.keeper.hangs import patience_s
+from ftkit.keeper.stacks import own_stacks
 from ftkit.runtime.step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -65,9 +63,7 @@ class Watchdog:
         self._thread.join()
 
     def _run(self) -> None:
-        with contextlib.suppress(AttributeError):  # only Linux has this signal
-            faulthandler.register(stack_signal(), STDERR, all_threads=True)  # it works without the GIL
-            self._step.quorums.progress.watched_by(threading.get_native_id())
+        self._step.quorums.progress.watched_by(threading.get_native_id())
         while not self._stop.wait(ALERT_S if self._suspects()[0] else CALM_S):
             if self._step.signalled and time.monotonic() >= self._step.stays_until:
                 self._step.quorums.leave(self._step.signalled)
@@ -99,10 +95,10 @@ class Watchdog:
         since = self._mailbox.untold_since
         if self._num_ranks > 1 and since is not None and time.monotonic() - since > LAST_WORD_S:
             logger.error(
-                "exiting this process, because its training thread is stuck after a fatal error: %s",
+                "exiting this process, because its training thread is stuck after a fatal error: %s\n%s",
                 self._mailbox.fatal,
+                own_stacks(),
             )
-            faulthandler.dump_traceback(STDERR, all_threads=True)
             logging.shutdown()
             os._exit(1)
 

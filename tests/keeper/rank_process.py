@@ -17,6 +17,7 @@ from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import Version
 from ftkit.keeper import messages as msg
+from ftkit.keeper import stacks
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.processes import pid_space
 from ftkit.keeper.progress import ProgressWriter, RankProgress, StepPhase
@@ -34,12 +35,18 @@ def without_pidfds() -> None:
     assert libc.prctl(22, 2, program) == 0  # PR_SET_SECCOMP with SECCOMP_MODE_FILTER
 
 
+def hold_the_gil() -> None:
+    ctypes.PyDLL(None).sleep(600)
+
+
 def main() -> None:
     setup = json.loads(sys.stdin.readline())
     if setup.get("old_kernel"):
         without_pidfds()
     for _ in range(setup.get("num_files", 0)):
         os.open(os.devnull, os.O_RDONLY)
+    if "pids" in setup:
+        stacks.pid_space = lambda: setup["pids"]
     settings = Settings.resolve({}, **setup["settings"])
     writer: list[ProgressWriter] = []
 
@@ -101,6 +108,9 @@ def main() -> None:
                 time.sleep(60)
                 os._exit(0)
             say("forked", None)
+        elif word == "hold the GIL":
+            say("holding", None)
+            hold_the_gil()
         elif word == "keeper":
             say("keeper", client._process.pid if client._process else 0)
         elif word == "exit":

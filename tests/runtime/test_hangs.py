@@ -14,6 +14,7 @@ import pytest
 import torch
 
 import ftkit
+from ftkit.cli.main import main
 from ftkit.errors import ConfigError
 from ftkit.manager import engine_of
 from tests.runtime.cluster import Cluster, Group
@@ -81,7 +82,9 @@ def test_one_hung_rank_excludes_only_its_own_group(c: Cluster, place: str) -> No
     since = stop(c, hung[1], rank=1, place=place, seconds=FOR_GOOD)
     c.wait(lambda: all(g.commits(since, 1) for g in healthy), "a step without the hung group", healthy)
     c.wait(lambda: not any(g.alive for g in hung), "the end of the hung group", healthy)
-    assert "in stop_here" in hung[1].stderr()
+    assert "in stop_here" in hung[0].stderr().partition("the stacks of rank 1 of b")[2], (
+        "the keeper logs them"
+    )
     assert "a hangs" not in healthy[0].stderr()
 
 
@@ -92,6 +95,14 @@ def test_an_excluded_replica_is_shown_as_hung_and_rejoins_if_it_resumes(c: Clust
     c.wait(lambda: [m["state"] for m in status(c)["members"]] == ["in epoch", "hung"], "the status", groups)
     c.wait_together(groups, since=time.monotonic())
     c.check_versions()
+
+
+def test_the_stacks_of_an_excluded_replica_that_holds_the_gil_can_be_printed(c: Cluster, capsys) -> None:
+    healthy, hung = c.start_all(2, hang_grace=FOR_GOOD)
+    since = stop(c, hung, place="forward", gil=True, seconds=FOR_GOOD)
+    c.wait(lambda: bool(healthy.commits(since, 1)), "a step without the hung replica", [healthy])
+    assert main(["stack", "trainer-1", "--etcd", c.env["FTKIT_ETCD"], "--job", c.env["FTKIT_JOB"]]) == 0
+    assert "in stop_here" in capsys.readouterr().out
 
 
 @extended

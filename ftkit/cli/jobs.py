@@ -1,0 +1,77 @@
+"""List the jobs in an etcd with their state.
+
+A job is `training`, `stalled` or `waiting` while any of its replica groups runs. Afterwards it is `finished`
+if training reached its end, and otherwise `stopped`. `ftkit status --job NAME` shows the details.
+
+If the etcd user may read only some jobs, the command lists those jobs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.dashboard.text import ago, known, table
+from ftkit.errors import EtcdAuthError
+
+if TYPE_CHECKING:
+    from ftkit.dashboard.overview import Overview
+    from ftkit.etcd.client import Etcd
+
+EXAMPLES = """\
+examples:
+  ftkit jobs --etcd http://10.0.0.1:2379
+  ftkit jobs --json | jq -r '.[] | select(.state == "finished") | .job'
+"""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the flags of `ftkit jobs`."""
+    add_json(parser)
+    add_connection(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print one row per job."""
+    from ftkit.etcd.jobs import count_keys, readable_job_names  # This import loads grpc, so it is deferred.
+
+    settings = settle(args)
+    with open_etcd(settings) as etcd, ThreadPoolExecutor(8) as pool:
+        names, is_complete = readable_job_names(etcd)
+        if not is_complete:
+            print(
+                "ftkit: this etcd user may not read all jobs, so the list may be incomplete", file=sys.stderr
+            )
+            with contextlib.suppress(EtcdAuthError):
+                if settings.job not in names and count_keys(etcd, settings.prefix):
+                    names.append(settings.job)
+        jobs = [job for job in pool.map(partial(_read, etcd), names) if job is not None]
+    if args.json:
+        print(msgspec.json.encode(jobs).decode())
+    elif not jobs:
+        print("no jobs found")
+    else:
+        now = time.time()
+        rows = [
+            (j.job, j.state, str(j.replicas), known(j.quorum), known(j.step), ago(now, j.time)) for j in jobs
+        ]
+        print("\n".join(table([("job", "state", "replicas", "quorum", "step", "last activity"), *rows])))
+    return 0
+
+
+def _read(etcd: Etcd, name: str) -> Overview | None:
+    """Return a job's row, or None if the user may read only a part of its keys."""
+    from ftkit.dashboard.overview import overview
+
+    try:
+        return overview(etcd, name)
+    except EtcdAuthError:
+        return None

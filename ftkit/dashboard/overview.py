@@ -1,0 +1,69 @@
+"""Summarize a job for `ftkit jobs` from a few of its keys, so that a large job costs few requests too."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from ftkit.core.model import Abort, Departed, Finished, Quorum
+from ftkit.dashboard.job import decode
+from ftkit.etcd.client import Etcd
+from ftkit.etcd.jobs import count_keys, signs_of_life
+from ftkit.etcd.keys import JobKeys, Stats
+
+T = TypeVar("T")
+
+_NEVER = Abort(epoch=0)
+
+
+class Overview(msgspec.Struct, frozen=True, kw_only=True):
+    """One row of `ftkit jobs`. Unknown values are None."""
+
+    job: str
+    state: str
+    """`training`, `stalled` or `waiting` while a group runs, and otherwise `finished` or `stopped`."""
+    replicas: int
+    """The number of live replica groups."""
+    quorum: int | None
+    step: int | None
+    time: float | None
+    """The Unix time of the job's last known activity."""
+
+
+def overview(etcd: Etcd, job: str) -> Overview:
+    """Read a job's state. The quorum's first member stands for all, because they commit steps together."""
+    keys = JobKeys(job)
+
+    def get(key: str, kind: type[T]) -> T | None:
+        found = etcd.get(key)
+        value = None if found is None else decode(found.value, kind)
+        return None if isinstance(value, str) else value
+
+    live, quorum, finished = count_keys(etcd, keys.members), get(keys.quorum, Quorum), None
+    steps, times, stats = [], [], None
+    if quorum is not None and quorum.seats:
+        first = quorum.seats[0]
+        steps.append(quorum.newest().step)
+        times.append(quorum.time)
+        stats = get(keys.stats_of(first.replica_id), Stats)
+        if stats is not None and stats.incarnation == first.incarnation:
+            steps.append(stats.step)
+            times.append(stats.time)
+        elif (gone := get(keys.departed_of(first.replica_id), Departed)) and gone.proves(first.incarnation):
+            steps.append(gone.version.step)
+    if not any(live or count_keys(etcd, prefix) for prefix in signs_of_life(keys)):
+        finished = get(keys.finished, Finished)
+        state = "stopped" if finished is None else "finished"
+    elif quorum is None or live < len(quorum.seats) or (get(keys.abort, Abort) or _NEVER).epoch >= quorum.id:
+        state = "waiting"
+    else:
+        state = "stalled" if stats is not None and stats.stalled_s else "training"
+    return Overview(
+        job=job,
+        state=state,
+        replicas=live,
+        quorum=None if quorum is None else quorum.id,
+        step=max(steps, default=None) if finished is None else finished.version.step,
+        time=(max(times, default=0.0) if finished is None else finished.time) or None,
+    )

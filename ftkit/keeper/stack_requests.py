@@ -1,0 +1,46 @@
+"""Deliver the stacks of a replica group's ranks to the keeper's log, or to an operator who asks for them."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import partial
+
+from ftkit.core import events as ev
+from ftkit.errors import EtcdError
+from ftkit.etcd import stacks
+from ftkit.etcd.client import Etcd
+from ftkit.etcd.keys import JobKeys
+from ftkit.keeper.stacks import StackCollector
+
+logger = logging.getLogger(__name__)
+
+
+class StackRequests:
+    """The keeper's service for stacks. It works on background threads, so it never blocks the event loop."""
+
+    def __init__(self, etcd: Etcd, keys: JobKeys, replica_id: str, num_ranks: int) -> None:
+        self._etcd, self._keys, self._replica_id = etcd, keys, replica_id
+        self.collector = StackCollector(num_ranks)
+
+    def log(self) -> threading.Thread:
+        """Log the stacks of all ranks, and return the thread that does so."""
+        return self.collector.start(self._log)
+
+    def note(self, event: ev.Event) -> None:
+        """Answer `ftkit stack` if this etcd event contains its request."""
+        if not isinstance(event, ev.Listed | ev.Changed) or event.section != "control":
+            return
+        for change in event.found if isinstance(event, ev.Listed) else (event,):
+            if change.name == f"{stacks.STACK}/{self._replica_id}" and change.value is not None:
+                self.collector.start(partial(self._answer, change.revision))
+
+    def _log(self, texts: list[str]) -> None:
+        for rank, text in enumerate(texts):
+            logger.warning("the stacks of rank %d of %s:\n%s", rank, self._replica_id, text)
+
+    def _answer(self, revision: int, texts: list[str]) -> None:
+        try:
+            stacks.answer(self._etcd, self._keys, self._replica_id, revision, texts)
+        except EtcdError as error:
+            logger.warning("could not answer the request for the stacks of %s: %s", self._replica_id, error)

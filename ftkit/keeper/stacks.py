@@ -1,0 +1,239 @@
+"""Collect the Python stacks of a replica group's ranks, on any node, even if a rank hangs holding the GIL.
+
+Each rank keeps a separate connection to its keeper for this purpose. The keeper sends one byte, and a thread
+of the rank answers with the stacks. That thread cannot run while another thread holds the GIL. The keeper
+then raises a signal in the rank, and `faulthandler` writes the stacks to the same connection without the GIL.
+
+The keeper cannot send a signal to another node. It sends TCP urgent data instead, which makes that node's
+kernel raise SIGURG.
+
+The signal is only a fallback, because its handler may crash a process whose threads are running Python code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import fcntl
+import os
+import re
+import select
+import signal
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from typing import ClassVar
+
+import msgspec
+
+from ftkit.keeper.linux import make_memory, signal_thread
+from ftkit.keeper.processes import handles_signal, pid_space, process_state
+from transport.net import Connection, cut
+
+PATIENCE_S = 1.0
+"""The seconds that a rank gets to answer, before and again after the signal."""
+_QUIET_S = 0.3
+"""The seconds of silence that end the output of the signal handler, which has no end marker."""
+_MOST_BYTES = 1 << 20
+_ASK, _END = b"?", b"\0"
+_STDERR = 2
+_F_SETOWN_EX, _F_OWNER_TID = 15, 0
+
+
+def _stack_signal() -> int:
+    """Return the signal for ranks on the keeper's node. Schedulers and frameworks do not use it."""
+    return signal.SIGRTMIN + 11
+
+
+def own_stacks() -> str:
+    """Return the stacks of all other threads of this process, labelled with the threads' names."""
+    # sys._current_frames() can deadlock Python 3.11, and faulthandler cannot.
+    with open(make_memory("ftkit-stacks"), "w+b", buffering=0) as file:
+        faulthandler.dump_traceback(file, all_threads=True)
+        file.seek(0)
+        text = file.read().decode(errors="replace")
+    names = {thread.ident: thread.name for thread in threading.enumerate()}
+
+    def named(found: re.Match[str]) -> str:
+        name = names.get(int(found[1], 16))
+        return found[0] if name is None else f"Thread {name!r}"
+
+    return _tidy(re.sub(r"^Thread (0x[0-9a-f]+)", named, text, flags=re.M))
+
+
+def _tidy(dump: str) -> str:
+    """Put the main thread first, and drop the thread that wrote the dump."""
+    threads = reversed(dump.strip().split("\n\n"))
+    return "\n\n".join(thread for thread in threads if not thread.startswith("Current thread"))
+
+
+class _Greeting(msgspec.Struct, frozen=True):
+    """The first message on a rank's connection for stacks."""
+
+    rank: int
+    pid: int
+    pids: str
+    thread: int
+    """The kernel's id of the thread that receives the signal. The script's system calls stay undisturbed."""
+
+
+class StackResponder:
+    """The thread of a rank that answers its keeper's requests for stacks."""
+
+    _lock: ClassVar = threading.Lock()
+    _newest: ClassVar[StackResponder | None] = None
+    """The responder to which the signal handlers write. A process has only one handler per signal."""
+    _signals: ClassVar[set[int]] = set()
+
+    def __init__(self, rank: int, connect: Callable[[bytes], Connection]) -> None:
+        """Connect to the keeper. `connect` takes the first message, and may raise OSError."""
+        self._sock: socket.socket | None = None
+        self._connected = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="ftkit-stacks", daemon=True)
+        self._thread.start()
+        thread = self._thread.native_id or 0
+        try:
+            with self._lock:
+                self._signals.add(_stack_signal())
+                # Rank 0 is always on the keeper's node. A library written in Go uses SIGURG itself.
+                if rank > 0 and not handles_signal(signal.SIGURG):
+                    self._signals.add(signal.SIGURG)
+                self._receive_signals(None)  # Without a handler, an early signal would kill the process.
+            self._sock = connect(msgspec.json.encode(_Greeting(rank, os.getpid(), pid_space(), thread))).sock
+            with self._lock:
+                self._receive_signals(self)
+            if signal.SIGURG in self._signals:
+                with contextlib.suppress(OSError):  # Some sandboxes do not implement this.
+                    fcntl.fcntl(self._sock, _F_SETOWN_EX, struct.pack("ii", _F_OWNER_TID, thread))
+        finally:
+            self._connected.set()
+
+    def close(self) -> None:
+        """Close the connection and stop the thread."""
+        if self._sock is not None:
+            cut(self._sock)
+        self._thread.join(PATIENCE_S)
+
+    @classmethod
+    def _receive_signals(cls, responder: StackResponder | None) -> None:
+        cls._newest = responder
+        for number in cls._signals:
+            sock = None if responder is None else responder._sock
+            faulthandler.register(number, _STDERR if sock is None else sock.fileno(), all_threads=True)
+
+    def _run(self) -> None:
+        self._connected.wait()
+        if self._sock is None:
+            return
+        with contextlib.suppress(OSError):
+            while self._sock.recv(4096):
+                self._sock.sendall(own_stacks().encode(errors="replace") + _END)
+        with self._lock:
+            if self._newest is self:  # The descriptor is about to be closed, and may be reused.
+                self._receive_signals(None)
+        self._sock.close()
+
+
+class _Answer:
+    """One rank's answer to a request, while it is being received."""
+
+    def __init__(self, sock: socket.socket, rank: _Greeting) -> None:
+        self.sock, self._rank = sock, rank
+        self.data = b""
+        self.is_over = False
+        self._note = ""
+
+    def ask(self) -> None:
+        """Send the request, after discarding any late answer to an earlier request."""
+        try:
+            with contextlib.suppress(BlockingIOError):
+                while self.sock.recv(1 << 16):
+                    pass
+            self.sock.send(_ASK)
+        except OSError:
+            self._lose()
+
+    def insist(self) -> None:
+        """Raise the signal in a rank that has not answered."""
+        is_local = self._rank.pids == pid_space()
+        if is_local and process_state(self._rank.pid) in ("T", "t"):
+            self._note, self.is_over = "The process is suspended (SIGSTOP or a debugger).", True
+            return
+        self._note = "A thread is holding the GIL."
+        with contextlib.suppress(OSError):
+            if is_local:
+                signal_thread(self._rank.pid, self._rank.thread, _stack_signal())
+            else:
+                self.sock.send(_ASK, socket.MSG_OOB)
+
+    def receive(self) -> None:
+        """Read what has arrived."""
+        try:
+            data = self.sock.recv(1 << 16)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        self.data += data
+        self.is_over = _END in data or len(self.data) > _MOST_BYTES
+        if not data:
+            self._lose()
+
+    def _lose(self) -> None:
+        self._note, self.is_over = "The process has exited or is disconnected.", True
+
+    def text(self) -> str:
+        """Return the stacks, or the reason why there are none."""
+        stacks, end, _ = self.data.decode(errors="replace").partition(_END.decode())
+        if end:
+            return stacks
+        if stacks or self.is_over:
+            return f"{self._note}\n\n{_tidy(stacks)}".strip()
+        return "The process does not answer. It may be suspended, or its node may be unreachable."
+
+
+class StackCollector:
+    """The keeper's ends of the ranks' connections. All methods are thread-safe."""
+
+    def __init__(self, num_ranks: int) -> None:
+        self._num_ranks = num_ranks
+        self._ranks: dict[int, tuple[socket.socket, _Greeting]] = {}
+        self._lock = threading.Lock()
+
+    def add(self, sock: socket.socket, greeting: bytes) -> None:
+        """Keep a non-blocking connection that a `StackResponder` has opened."""
+        rank = msgspec.json.decode(greeting, type=_Greeting)
+        self._ranks[rank.rank] = sock, rank
+
+    def start(self, deliver: Callable[[list[str]], None]) -> threading.Thread:
+        """Collect the stacks on a new thread, which passes one text per rank to `deliver`."""
+        thread = threading.Thread(target=lambda: deliver(self._collect()), name="keeper stacks", daemon=True)
+        thread.start()
+        return thread
+
+    def _collect(self) -> list[str]:
+        with self._lock:
+            answers = {rank: _Answer(*found) for rank, found in self._ranks.copy().items()}
+            for answer in answers.values():
+                answer.ask()
+            _receive(list(answers.values()))
+            silent = [answer for answer in answers.values() if not (answer.is_over or answer.data)]
+            for answer in silent:
+                answer.insist()
+            _receive(silent)
+        missing = "The process has not connected to its keeper."
+        return [answers[rank].text() if rank in answers else missing for rank in range(self._num_ranks)]
+
+
+def _receive(answers: list[_Answer]) -> None:
+    """Read until all answers are complete, or until nothing has arrived for a while."""
+    while waiting := {answer.sock.fileno(): answer for answer in answers if not answer.is_over}:
+        poll = select.poll()
+        for descriptor in waiting:
+            poll.register(descriptor, select.POLLIN)
+        ready = poll.poll(1000 * (_QUIET_S if all(a.data for a in waiting.values()) else PATIENCE_S))
+        if not ready:
+            return
+        for descriptor, _ in ready:
+            waiting[descriptor].receive()
