@@ -16,12 +16,12 @@ from typing import Any, Final
 
 import torch
 
-from transport.errors import MalformedState, StateMismatch
+from transport.errors import StateMismatch
 from transport.source import rows
 from transport.source.rows import Rows
 from transport.state.boxes import Box, cover, pieces
 from transport.state.dtypes import DTYPES, ITEMSIZES
-from transport.state.manifest import DEFAULT_CHUNK, MIN_CHUNK, Block, Manifest, TensorEntry
+from transport.state.manifest import DEFAULT_CHUNK, MIN_CHUNK, Block, Manifest, TensorEntry, held_box
 from transport.state.match import Target, match
 from transport.state.tree import unflatten
 
@@ -173,7 +173,7 @@ class Resharding:
         if not wanted.size or key in self._seen:
             return  # The tensor is empty, or is an alias of a tensor that is already selected.
         self._seen.add(key)
-        held = [self._box(table.get(name), entry) for table in self._tables]
+        held = [held_box(table.get(name), entry) for table in self._tables]
         parts = cover(wanted, held, prefer)
         if parts is None:
             raise StateMismatch(name, "the sources' shards do not cover the whole tensor, or overlap")
@@ -187,34 +187,5 @@ class Resharding:
                 draft = self._drafts[shard][found.length < SMALL]
                 draft.parts.append((found, theirs, memory[piece.within(wanted)]))
 
-    @staticmethod
-    def _box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
-        """Return the slice of a global tensor that a shard holds."""
-        if theirs is None or theirs.dtype != first.dtype or whole_shape(theirs) != whole_shape(first):
-            raise StateMismatch(
-                first.name, "a shard lacks this tensor or has a different dtype or shape for it"
-            )
-        shape = whole_shape(theirs)
-        if theirs.dist is None:
-            return Box((0,) * len(shape), shape)
-        offset = theirs.dist.offset
-        if offset is None:
-            raise StateMismatch(
-                first.name, f"a DTensor with placements {theirs.dist.placements} cannot be resharded"
-            )
-        inside = len(offset) == len(shape) == len(theirs.shape) and all(
-            (o >= 0 and o + n <= m) or not n for o, n, m in zip(offset, theirs.shape, shape, strict=True)
-        )
-        if not inside:
-            raise MalformedState(
-                f"invalid manifest: the shard of tensor {first.name[:200]!r} is outside its global shape"
-            )
-        return Box(offset, theirs.shape)
-
     def _place(self, shard: int, entry: TensorEntry) -> tuple[int, tuple[int, ...]]:
         return self._manifests[shard].blocks[entry.block].offset + entry.offset, entry.strides
-
-
-def whole_shape(entry: TensorEntry) -> tuple[int, ...]:
-    """Return the global shape of a tensor. For a DTensor, `entry.shape` is only the local shard's shape."""
-    return entry.shape if entry.dist is None else entry.dist.shape

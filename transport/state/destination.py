@@ -158,21 +158,11 @@ class Destination:
         absent = [i for i in indices if targets[i].memory is None]
         direct = self._direct(block, present)
         if direct is None:
-            device = torch.device("cpu") if present else self._device_for(entries[indices[0]])
+            device = torch.device("cpu") if present else device_for(entries[indices[0]], self._device)
             direct = torch.empty(block.nbytes, dtype=torch.uint8, device=device), set()
         memory, in_place = direct
         copies = [(entries[i], tensor) for i, tensor in present if i not in in_place]
         return _Home(block, memory, block.nbytes, copies, absent)
-
-    def _device_for(self, entry: TensorEntry) -> torch.device:
-        """Choose the device for a newly allocated tensor, based on the tensor's device at the source."""
-        if entry.device == "cpu":
-            return torch.device("cpu")
-        if self._device is not None:
-            return self._device
-        if entry.device == "cuda" and torch.cuda.is_available():
-            return torch.device("cuda", torch.cuda.current_device())
-        return torch.device("cpu")
 
     def _direct(
         self, block: Block, present: list[tuple[int, torch.Tensor]]
@@ -201,6 +191,20 @@ class Destination:
             if covers(spans, block.nbytes) and 0 <= offset <= storage.nbytes() - block.nbytes:
                 return bytes_in_storage(first, offset, block.nbytes), set(members)
         return None
+
+
+def device_for(entry: TensorEntry, used: torch.device | None) -> torch.device:
+    """Choose the device for a newly allocated tensor, based on the tensor's device at the source.
+
+    `used` is a device other than the CPU that holds tensors of the local state, if there is one.
+    """
+    if entry.device == "cpu":
+        return torch.device("cpu")
+    if used is not None:
+        return used
+    if entry.device == "cuda" and torch.cuda.is_available():
+        return torch.device("cuda", torch.cuda.current_device())
+    return torch.device("cpu")
 
 
 def _view(memory: torch.Tensor, entry: TensorEntry) -> torch.Tensor:

@@ -7,7 +7,8 @@ order; see `dense.py`. This module uses no sockets.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
@@ -20,7 +21,7 @@ from transport.compat import DeprecatedEncodedNames, deprecated
 from transport.errors import MalformedState
 from transport.state.dense import dense_size, from_dense, is_dense, places, read_dense
 from transport.state.destination import Destination
-from transport.state.dtypes import CODES
+from transport.state.dtypes import CODES, ITEMSIZES
 from transport.state.layout import lay_out
 from transport.state.manifest import (
     DEFAULT_CHUNK,
@@ -120,15 +121,24 @@ def file_header(manifest: Manifest) -> bytes:
         given = manifest.file_header.encode()
         return len(given).to_bytes(8, "little") + given
     key = MANIFEST_KEY if is_dense(manifest) else CONVERTED_KEY
-    header: dict[str, Any] = {"__metadata__": {"format": "pt", key: msgspec.json.encode(manifest).decode()}}
-    for entry, block in places(manifest):
-        code = CODES[entry.dtype]
-        dtype, shape = ("U8", [block.nbytes]) if code is None else (code, list(entry.shape))
-        header[entry.name] = {
-            "dtype": dtype,
-            "shape": shape,
-            "data_offsets": [block.offset, block.offset + block.nbytes],
+    tensors = ((entry.name, entry.dtype, entry.shape) for entry, _ in places(manifest))
+    return safetensors_header(tensors, {key: msgspec.json.encode(manifest).decode()})
+
+
+def safetensors_header(
+    tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: dict[str, str] | None = None
+) -> bytes:
+    """Return the header of a safetensors file, given each tensor's name, dtype and shape in file order."""
+    header: dict[str, Any] = {"__metadata__": {"format": "pt", **(metadata or {})}}
+    end = 0
+    for name, dtype, shape in tensors:
+        code, nbytes = CODES[dtype], math.prod(shape) * ITEMSIZES[dtype]
+        header[name] = {
+            "dtype": code or "U8",
+            "shape": list(shape) if code else [nbytes],
+            "data_offsets": [end, end + nbytes],
         }
+        end += nbytes
     text = msgspec.json.encode(header)
     text += b" " * (-(len(text) + 8) % PAGE)
     return len(text).to_bytes(8, "little") + text

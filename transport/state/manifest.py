@@ -19,7 +19,8 @@ from typing import Any, Final
 import msgspec
 import xxhash
 
-from transport.errors import MalformedState
+from transport.errors import MalformedState, StateMismatch
+from transport.state.boxes import Box
 from transport.state.dtypes import ITEMSIZES
 from transport.state.tensors import DistSpec, contiguous_stride, num_elements_spanned
 from transport.state.tree import LEAF_TAGS
@@ -69,6 +70,11 @@ class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
     def strides(self) -> tuple[int, ...]:
         """Return the strides in elements."""
         return contiguous_stride(self.shape) if self.stride is None else self.stride
+
+    @property
+    def whole_shape(self) -> tuple[int, ...]:
+        """Return the global shape. For a DTensor, `shape` is only the local shard's shape."""
+        return self.shape if self.dist is None else self.dist.shape
 
     @property
     def nbytes_spanned(self) -> int:
@@ -130,6 +136,28 @@ def find(blocks: Sequence[Block], start: int, end: int) -> Iterator[tuple[int, i
             yield number, start - block.offset, stop - block.offset
         start = stop
         number += 1
+
+
+def held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
+    """Return the slice of a global tensor that a shard holds. `first` is that tensor in another shard."""
+    if theirs is None or theirs.dtype != first.dtype or theirs.whole_shape != first.whole_shape:
+        raise StateMismatch(first.name, "a shard lacks this tensor or has a different dtype or shape for it")
+    shape = theirs.whole_shape
+    if theirs.dist is None:
+        return Box((0,) * len(shape), shape)
+    offset = theirs.dist.offset
+    if offset is None:
+        raise StateMismatch(
+            first.name, f"a DTensor with placements {theirs.dist.placements} cannot be resharded"
+        )
+    inside = len(offset) == len(shape) == len(theirs.shape) and all(
+        (o >= 0 and o + n <= m) or not n for o, n, m in zip(offset, theirs.shape, shape, strict=True)
+    )
+    if not inside:
+        raise MalformedState(
+            f"invalid manifest: the shard of tensor {first.name[:200]!r} is outside its global shape"
+        )
+    return Box(offset, theirs.shape)
 
 
 def checksum(views: Iterable[memoryview]) -> bytes:
