@@ -69,6 +69,30 @@ class QuorumTimeout(FtkitError):
     """No quorum formed within the time allowed; the message says what was being waited for."""
 
 
+class CheckpointError(FtkitError):
+    """A checkpoint could not be written or read; the subclasses name the cause."""
+
+
+class StorageError(CheckpointError):
+    """The storage for checkpoints is unreachable, is full, or refuses access."""
+
+
+class CheckpointDamaged(CheckpointError):
+    """A file of one checkpoint is missing, truncated or corrupt."""
+
+
+class NoUsableCheckpoint(CheckpointError):
+    """The directory contains checkpoints, but all of them are damaged."""
+
+
+class CheckpointMismatch(CheckpointError):
+    """The checkpoint belongs to another model or script."""
+
+
+class CheckpointTooNew(CheckpointError):
+    """A later release of ftkit wrote the checkpoint, in a format that this release cannot read."""
+
+
 class Left(SystemExit):
     """This replica group has left the job gracefully, after a drain request or SIGTERM.
 
@@ -117,7 +141,17 @@ class StateDiffers(FtkitError):
         )
 
 
-FINAL_ERRORS = (ConfigError, EtcdAuthError, JobMismatch, NameInUse, Overtaken, StateDiffers)
+FINAL_ERRORS = (
+    CheckpointMismatch,
+    CheckpointTooNew,
+    NoUsableCheckpoint,
+    ConfigError,
+    EtcdAuthError,
+    JobMismatch,
+    NameInUse,
+    Overtaken,
+    StateDiffers,
+)
 """The errors that a restart would not fix."""
 
 LEFT_EXIT = 75

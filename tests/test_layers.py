@@ -22,6 +22,7 @@ LAYERS = {
     "ftkit.core": 0,
     "ftkit.config": 1,
     "transport": 2,
+    "ftkit.checkpoint": 3,
     "ftkit.groups": 3,
     "ftkit.etcd": 3,
     "ftkit.keeper": 3,

@@ -1,0 +1,216 @@
+"""Define the files of a checkpoint, and validate the JSON files, which are untrusted input.
+
+A checkpoint is a folder with safetensors files (shards) and a manifest. Each tensor is divided into chunks,
+which are rectangular slices. The manifest gives the shard, position and checksum of each chunk. An unchanged
+chunk stays in the shard of an earlier checkpoint.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections import defaultdict
+from itertools import accumulate
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from ftkit.errors import CheckpointDamaged, CheckpointTooNew
+from transport.errors import MalformedState
+from transport.state import manifest as transport
+from transport.state.boxes import Box
+from transport.state.dtypes import ITEMSIZES
+from transport.state.manifest import Block, TensorEntry
+
+FORMAT: Final = 1
+
+MANIFEST: Final = "manifest.json"
+COMMITTING: Final = "committing"
+"""An empty file that exists while the manifest is being written.
+
+With this file, an incomplete manifest is an interrupted commit, so the checkpoint never existed. Without it,
+the manifest was damaged later.
+"""
+DAMAGED: Final = "damaged.txt"
+"""A note that a resume found the checkpoint damaged. Later checkpoints then do not reuse its chunks."""
+OWNER: Final = "owner.json"
+
+FOLDER: Final = re.compile(r"step-([0-9]{9,19})-[0-9a-z]{1,32}")
+SHARD: Final = re.compile(r"rank[0-9]+-writer[0-9]+-[0-9]+\.safetensors")
+INDEX: Final = re.compile(r"rank[0-9]+-writer[0-9]+\.json")
+
+
+def checkpoint_name(step: int, attempt: str) -> str:
+    """Return the name of a checkpoint's folder. `attempt` must never be used twice for the same step."""
+    name = f"step-{step:09}-{attempt}"
+    step_of(name)
+    return name
+
+
+def step_of(name: str) -> int:
+    """Return the step in the name of a checkpoint."""
+    found = FOLDER.fullmatch(name)
+    if found is None:
+        raise ValueError(f"{name!r} is not a checkpoint's name, such as step-000000120-7f3a")
+    return int(found[1])
+
+
+def is_ours(file: str) -> bool:
+    """Return whether ftkit writes files of this name into a checkpoint's folder."""
+    return file in (MANIFEST, COMMITTING, DAMAGED) or bool(SHARD.fullmatch(file) or INDEX.fullmatch(file))
+
+
+def checksum(*parts: bytes | memoryview) -> str:
+    """Return the checksum of the concatenated parts, in hexadecimal."""
+    return transport.checksum(map(memoryview, parts)).hex()
+
+
+class Chunk(msgspec.Struct, frozen=True, array_like=True):
+    """A slice of a rank's tensor, stored in row-major order at a position in a shard."""
+
+    tensor: str
+    offset: tuple[int, ...]
+    shape: tuple[int, ...]
+    shard: str
+    """The shard's path, relative to the directory of all checkpoints."""
+    position: int
+    checksum: str
+
+    @property
+    def box(self) -> Box:
+        """Return the slice of the rank's local tensor."""
+        return Box(self.offset, self.shape)
+
+
+class Shard(msgspec.Struct, frozen=True):
+    """The size of a safetensors file, and the size and checksum of its header."""
+
+    size: int
+    header_size: int
+    header_checksum: str
+
+
+class RankState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of one rank of a replica group, described as the transport package describes it."""
+
+    tree: Any
+    tensors: list[TensorEntry]
+    """The tensors. `block` is the index of the tensor that has the chunks, which differs for tied tensors."""
+    chunks: list[Chunk]
+    models: dict[str, dict[str, str]] = {}
+    """For each model, the name of the stored tensor for each key of the plain model's state dict."""
+
+    def described(self) -> transport.Manifest:
+        """Return the state as a manifest of the transport package, with one block per tensor."""
+        sizes = [math.prod(entry.shape) * ITEMSIZES.get(entry.dtype, 0) for entry in self.tensors]
+        blocks = [Block(end - size, size) for size, end in zip(sizes, accumulate(sizes), strict=True)]
+        return transport.Manifest(
+            size=sum(sizes),
+            chunk=transport.DEFAULT_CHUNK,
+            etag="",
+            blocks=blocks,
+            tensors=self.tensors,
+            tree=self.tree,
+        )
+
+    def chunks_by_tensor(self) -> dict[str, list[Chunk]]:
+        """Return the chunks of each tensor. Tied tensors have the same chunks."""
+        found = defaultdict(list)
+        for chunk in self.chunks:
+            found[chunk.tensor].append(chunk)
+        return {entry.name: found[self.tensors[entry.block].name] for entry in self.tensors}
+
+
+class Index(msgspec.Struct, frozen=True, kw_only=True):
+    """What one writer has stored for one rank. A commit merges these files into the manifest."""
+
+    format: int = FORMAT
+    rank: int
+    ranks: int
+    writer: int
+    writers: int
+    layout: str
+    """A hash of the tensors that the writers divide among themselves."""
+    shards: dict[str, Shard]
+    state: RankState
+    """The writer's chunks. Only the first writer includes the other fields."""
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The table of contents of a checkpoint."""
+
+    format: int = FORMAT
+    step: int
+    number: int
+    """Checkpoints are ordered by this number and then by step, because a fallback repeats steps."""
+    time: float
+    """The time of the commit, in seconds since 1970."""
+    info: dict[str, Any]
+    shards: dict[str, Shard]
+    ranks: list[RankState]
+
+
+_Document = TypeVar("_Document", Index, Manifest)
+
+
+def dump(document: Index | Manifest) -> bytes:
+    """Return a document as JSON, with a checksum of its content as the last field."""
+    content = msgspec.json.decode(msgspec.json.encode(document))
+    return _compact(content | {"checksum": checksum(_compact(content))})
+
+
+def _compact(content: object) -> bytes:
+    return json.dumps(content, separators=(",", ":")).encode()
+
+
+def parse(raw: bytes, kind: type[_Document], path: str) -> _Document:
+    """Parse the JSON file at `path`; raise `CheckpointDamaged` or `CheckpointTooNew` if that fails."""
+    try:
+        content = msgspec.json.decode(raw, type=dict[str, Any])
+        version = content.get("format")
+        if type(version) is int and version > FORMAT:
+            raise CheckpointTooNew(
+                f"{path} has format version {version}, but this release of ftkit reads only versions up to "
+                f"{FORMAT}; upgrade ftkit"
+            )
+        if content.pop("checksum", None) != checksum(_compact(content)):
+            raise CheckpointDamaged(f"{path} does not match its checksum")
+        return msgspec.convert(content, kind)
+    except (msgspec.MsgspecError, RecursionError, ValueError) as error:
+        raise CheckpointDamaged(f"{path} is incomplete or not valid: {error}") from error
+
+
+def check(manifest: Manifest) -> None:
+    """Raise `MalformedState` unless the chunks cover all tensors and lie in shards inside the directory."""
+    for path in manifest.shards:
+        folder, _, file = path.partition("/")
+        if not FOLDER.fullmatch(folder) or not SHARD.fullmatch(file):
+            raise MalformedState(f"{path[:200]!r} is not the path of a shard")
+    if not all(8 <= shard.header_size <= shard.size for shard in manifest.shards.values()):
+        raise MalformedState("a shard has an impossible size")
+    if not manifest.ranks or not 0 <= manifest.time < 1e11:
+        raise MalformedState("it has no rank or an impossible time")
+    for state in manifest.ranks:
+        transport.check(state.described())
+        chunks = state.chunks_by_tensor()
+        if len(chunks) != len(state.tensors):
+            raise MalformedState("two tensors have the same name")
+        for entry in state.tensors:
+            _check_chunks(entry, chunks[entry.name], manifest.shards)
+        if any(name not in chunks for names in state.models.values() for name in names.values()):
+            raise MalformedState("a model refers to a tensor that does not exist")
+
+
+def _check_chunks(entry: TensorEntry, chunks: list[Chunk], shards: dict[str, Shard]) -> None:
+    for chunk in chunks:
+        is_inside = len(chunk.offset) == len(chunk.shape) == len(entry.shape) and all(
+            0 <= start < start + length <= end
+            for start, length, end in zip(chunk.offset, chunk.shape, entry.shape, strict=True)
+        )
+        end = chunk.position + chunk.box.size * ITEMSIZES[entry.dtype]
+        shard = shards.get(chunk.shard)
+        if not is_inside or shard is None or not shard.header_size <= chunk.position < end <= shard.size:
+            raise MalformedState(f"a chunk of {entry.name[:200]!r} lies outside its tensor or its shard")
+    if sum(box.size for box in {chunk.box for chunk in chunks}) != math.prod(entry.shape):
+        raise MalformedState(f"the chunks of {entry.name[:200]!r} do not cover the tensor")

@@ -1,0 +1,50 @@
+"""Run storage requests on several threads."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+_T = TypeVar("_T")
+_R = TypeVar("_R")
+
+
+def in_parallel(function: Callable[[_T], _R], items: Sequence[_T], threads: int) -> list[_R]:
+    """Apply a function to all items, and return the results in order.
+
+    After an error, no further item is started. The first error is raised once all threads have stopped.
+
+    `concurrent.futures` refuses new work while the interpreter exits, which is when a final checkpoint may be
+    written. Here the calling thread works too, so this function needs no other thread.
+    """
+    waiting = deque(enumerate(items))
+    results: dict[int, _R] = {}
+    errors: list[BaseException] = []
+
+    def work() -> None:
+        while not errors:
+            try:
+                number, item = waiting.popleft()
+            except IndexError:
+                return
+            try:
+                results[number] = function(item)
+            except BaseException as error:
+                errors.append(error)
+
+    helpers = []
+    for _ in range(min(threads, len(items)) - 1):
+        thread = threading.Thread(target=work, name="ftkit-storage", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            break
+        helpers.append(thread)
+    work()
+    for thread in helpers:
+        thread.join()
+    if errors:
+        raise errors[0]
+    return [results[number] for number in range(len(items))]

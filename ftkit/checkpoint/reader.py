@@ -1,0 +1,210 @@
+"""Read a checkpoint's chunks into tensors, and verify each chunk against its checksum.
+
+The transport package matches the stored state with the live one, as it does when a replica heals. A chunk is
+read directly into a live tensor if it is a contiguous part of that tensor. Otherwise, for example after a
+change in the number of ranks, it passes through a temporary buffer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cached_property
+from operator import add
+from typing import Final, NamedTuple
+
+import torch
+
+from ftkit.checkpoint.manifest import Chunk, Manifest, checksum
+from ftkit.checkpoint.parallel import in_parallel
+from ftkit.checkpoint.share import copy, identity, whole_box
+from ftkit.checkpoint.storage import Storage
+from ftkit.errors import CheckpointDamaged
+from transport.errors import MalformedState, StateMismatch
+from transport.state.boxes import Box, cover, intersect
+from transport.state.destination import device_for
+from transport.state.dtypes import DTYPES, ITEMSIZES
+from transport.state.manifest import TensorEntry, held_box
+from transport.state.match import Target, match
+from transport.state.staging import on_device, wait_for_device
+from transport.state.tensors import memory_of, memory_view
+from transport.state.tree import unflatten
+
+REQUEST_BYTES: Final = 8 << 20
+"""The size up to which adjacent chunks are read with one request."""
+
+
+class _Read(NamedTuple):
+    """A chunk to read, and where its elements go."""
+
+    chunk: Chunk
+    dtype: str
+    target: torch.Tensor | None = None
+    """The slice of a live tensor to fill, or None if the chunk is only verified."""
+    part: tuple[slice, ...] = ()
+    """The slice of the chunk that `target` receives."""
+
+    @property
+    def nbytes(self) -> int:
+        return self.chunk.box.size * ITEMSIZES[self.dtype]
+
+
+class Reader:
+    """Reads from one checkpoint. Damaged data raises `CheckpointDamaged`."""
+
+    def __init__(self, storage: Storage, manifest: Manifest) -> None:
+        self._storage, self._manifest = storage, manifest
+        self._checked: set[str] = set()
+
+    @cached_property
+    def _chunks(self) -> list[dict[str, list[Chunk]]]:
+        return [state.chunks_by_tensor() for state in self._manifest.ranks]
+
+    @cached_property
+    def entries(self) -> list[dict[str, TensorEntry]]:
+        """Return each rank's tensors by name."""
+        return [{entry.name: entry for entry in state.tensors} for state in self._manifest.ranks]
+
+    def state(self, into: object, rank: int, ranks: int) -> object:
+        """Return the state of one rank of a group with `ranks` ranks, reusing the tensors in `into`.
+
+        Raise `StateMismatch`, before anything is written, if `into` does not fit.
+        """
+        try:
+            return self._state(into, rank if ranks == len(self._manifest.ranks) else None)
+        except MalformedState as error:
+            raise CheckpointDamaged(f"the manifest is not valid: {error}") from error
+
+    def _state(self, into: object, same_rank: int | None) -> object:
+        rank = same_rank or 0
+        stored = self._manifest.ranks[rank]
+        targets = self._match(into, rank, is_same_size=same_rank is not None)
+        live = (target.memory for target in targets if target.memory is not None)
+        device = next((memory.device for memory in live if on_device(memory)), None)
+        reads: list[_Read] = []
+        allocated: dict[int, torch.Tensor] = {}
+        filled: dict[tuple[object, ...], TensorEntry] = {}
+        for entry, target in zip(stored.tensors, targets, strict=True):
+            memory = target.memory if target.memory is not None else allocated.get(entry.block)
+            if memory is None:
+                memory = allocated[entry.block] = torch.empty_strided(
+                    entry.shape, entry.strides, dtype=DTYPES[entry.dtype], device=device_for(entry, device)
+                )
+            first = filled.setdefault(identity(memory), entry)
+            if first is entry:
+                reads += self._plan(rank, entry, target.box, memory)
+            elif first.block != entry.block and memory.numel() and entry.dist is None:
+                what = f"the tensor shares memory with {first.name} here, but not in the checkpoint"
+                raise StateMismatch(entry.name, what)
+        devices = {read.target.device for read in reads if read.target is not None and on_device(read.target)}
+        for one in devices:
+            wait_for_device(one)  # Kernels may still be using the memory.
+        self._run(reads)
+        results = [
+            target.result if target.memory is not None else target.finish(allocated[entry.block])
+            for entry, target in zip(stored.tensors, targets, strict=True)
+        ]
+        return unflatten(stored.tree, results)
+
+    def _match(self, into: object, rank: int, *, is_same_size: bool) -> list[Target]:
+        described = self._manifest.ranks[rank].described()
+        if is_same_size:
+            try:
+                return match(described, into)
+            except StateMismatch:
+                pass  # The same number of ranks may shard the tensors in another way.
+        return match(described, into, boxes=True)
+
+    def whole_tensor(self, rank: int, name: str) -> torch.Tensor:
+        """Return a tensor of a rank's state. A DTensor is assembled from the shards of all ranks."""
+        entry = self.entries[rank][name]
+        tensor = torch.empty(entry.whole_shape, dtype=DTYPES[entry.dtype], device="cpu")
+        self._run(list(self._plan(rank, entry, Box((0,) * tensor.dim(), entry.whole_shape), tensor)))
+        return tensor
+
+    def verify(self) -> None:
+        """Read every chunk and compare it with its checksum."""
+        self._run(
+            [
+                _Read(chunk, entry.dtype)
+                for state, chunks in zip(self._manifest.ranks, self._chunks, strict=True)
+                for index, entry in enumerate(state.tensors)
+                if entry.block == index
+                for chunk in chunks[entry.name]
+            ]
+        )
+
+    def _plan(
+        self, rank: int, entry: TensorEntry, wanted: Box | None, memory: torch.Tensor
+    ) -> Iterator[_Read]:
+        """Yield the reads that fill `memory` with the slice `wanted` of a global tensor.
+
+        If `wanted` is None, `memory` receives the local tensor of rank `rank`.
+        """
+        if wanted is None or entry.dist is None:
+            wanted = wanted or whole_box(entry)
+            sources = [(rank, whole_box(entry))]
+        else:
+            # With pipeline parallelism, only some ranks have the tensor.
+            holders = [r for r, entries in enumerate(self.entries) if entry.name in entries]
+            held = [held_box(self.entries[r][entry.name], entry) for r in holders]
+            parts = cover(wanted, held, holders.index(rank))
+            if parts is None:
+                raise StateMismatch(entry.name, "the stored shards do not cover the whole tensor, or overlap")
+            sources = [(holders[index], held[index]) for index, _ in parts]
+        for source, shard in sources:
+            for chunk in self._chunks[source][entry.name]:
+                box = Box(tuple(map(add, shard.offset, chunk.offset)), chunk.shape)
+                part = intersect(wanted, box)
+                if part is not None:
+                    yield _Read(chunk, entry.dtype, memory[part.within(wanted)], part.within(box))
+
+    def _run(self, reads: list[_Read]) -> None:
+        unchecked = sorted({read.chunk.shard for read in reads} - self._checked)
+        in_parallel(self._check_header, unchecked, self._storage.threads)
+        self._checked.update(unchecked)
+        requests: list[list[_Read]] = []
+        end = ("", 0)
+        for read in sorted(reads, key=lambda read: (read.chunk.shard, read.chunk.position)):
+            start = (read.chunk.shard, read.chunk.position)
+            if start != end or start[1] + read.nbytes - requests[-1][0].chunk.position > REQUEST_BYTES:
+                requests.append([])
+            requests[-1].append(read)
+            end = (start[0], start[1] + read.nbytes)
+        in_parallel(self._request, requests, self._storage.threads)
+
+    def _check_header(self, path: str) -> None:
+        shard = self._manifest.shards[path]
+        header = memoryview(bytearray(shard.header_size))
+        self._fill(path, 0, [header])
+        if checksum(header) != shard.header_checksum:
+            raise CheckpointDamaged(f"the header of {path} does not match its checksum")
+
+    def _request(self, reads: list[_Read]) -> None:
+        buffers = [_buffer_for(read) for read in reads]
+        views = [memory_view(memory_of(buffer)) for buffer in buffers]
+        self._fill(reads[0].chunk.shard, reads[0].chunk.position, views)
+        for (chunk, _, target, part), buffer, view in zip(reads, buffers, views, strict=True):
+            if checksum(view) != chunk.checksum:
+                raise CheckpointDamaged(f"{chunk.tensor} in {chunk.shard} does not match its checksum")
+            if target is not None and target is not buffer:
+                copy(target, buffer[part])
+
+    def _fill(self, path: str, position: int, views: list[memoryview]) -> None:
+        try:
+            if not self._storage.read_into(path, position, views):
+                raise CheckpointDamaged(f"{path} is truncated")
+        except FileNotFoundError:
+            raise CheckpointDamaged(f"{path} is missing") from None
+
+
+def _buffer_for(read: _Read) -> torch.Tensor:
+    """Return the memory that receives a chunk, which is the live tensor itself if possible."""
+    target = read.target
+    if (
+        target is not None
+        and not on_device(target)
+        and target.is_contiguous()
+        and target.shape == read.chunk.shape
+    ):
+        return target
+    return torch.empty(read.chunk.shape, dtype=DTYPES[read.dtype], device="cpu")

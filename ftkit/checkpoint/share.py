@@ -1,0 +1,265 @@
+"""Divide a state among several writers, and copy one writer's share to host memory.
+
+The copy is called staging. Once a share is staged, training may change the state while the share is written.
+"""
+
+from __future__ import annotations
+
+import mmap
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from operator import mul
+from typing import Final
+
+import msgspec
+import numpy as np
+import torch
+
+from ftkit.checkpoint.manifest import checksum
+from transport.state.boxes import Box, pieces
+from transport.state.dtypes import ITEMSIZES, NAMES
+from transport.state.manifest import TensorEntry
+from transport.state.staging import on_device
+from transport.state.tensors import is_gapless, memory_of, memory_view, overlaps_itself
+from transport.state.tree import Leaf, flatten
+
+CHUNK_BYTES: Final = 4 << 20
+"""The largest size of a chunk.
+
+A tensor's chunks do not depend on the number of writers, so they can be reused after that number changes.
+"""
+PRIVATE_BYTES: Final = 1 << 20
+"""The size below which an array of bytes is always written by the first writer.
+
+Such arrays, for example the states of random number generators, may differ between replicas.
+"""
+_INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+@dataclass(slots=True)
+class Part:
+    """The consecutive chunks of one tensor that belong to a share."""
+
+    entry: TensorEntry
+    chunks: list[Box]
+    source: torch.Tensor | None
+    """The live tensor, or None once it has been copied."""
+    version: int
+    start: int = 0
+    """The position of the copy in the share's buffer."""
+
+    @property
+    def nbytes(self) -> int:
+        """Return the size of all chunks."""
+        return sum(box.size for box in self.chunks) * ITEMSIZES[self.entry.dtype]
+
+
+class Share:
+    """The part of one rank's state that one of several writers stores.
+
+    All writers hold the same state and compute the same division. The shares differ in size by at most one
+    chunk. Creating a share captures the state's plain values and copies no tensor.
+    """
+
+    def __init__(
+        self,
+        state: object,
+        *,
+        writer: int = 0,
+        writers: int = 1,
+        rank: int = 0,
+        ranks: int = 1,
+        private: Collection[str] = (),
+        models: Mapping[str, Mapping[str, str]] | None = None,
+    ) -> None:
+        """Choose the share of writer number `writer` in the state of rank `rank` of its replica group.
+
+        `private` lists paths in the state, such as `user/optimizer`, whose content may differ between the
+        writers. The first writer stores everything under these paths, and all values that are not tensors.
+        """
+        if not (0 <= writer < writers and 0 <= rank < ranks):
+            raise ValueError(f"there is no writer {writer} of {writers} for rank {rank} of {ranks}")
+        self.writer, self.writers, self.rank, self.ranks = writer, writers, rank, ranks
+        self.tree, leaves = flatten(state)
+        self.tensors = _describe(leaves)
+        self.models = {name: dict(keys) for name, keys in (models or {}).items()}
+        stored = sorted((e for i, e in enumerate(self.tensors) if e.block == i), key=lambda e: e.name)
+        prefixes = tuple(f"{path}/" for path in private)
+        undivided = {e.name for e in stored if _is_small_array(e) or f"{e.name}/".startswith(prefixes)}
+        divided = [entry for entry in stored if entry.name not in undivided]
+        self.layout = checksum(msgspec.json.encode([(e.name, e.dtype, e.shape, e.dist) for e in divided]))
+        """A hash of the tensors that the writers divide among themselves."""
+        mine = [(entry, _chunks(entry)) for entry in stored if writer == 0 and entry.name in undivided]
+        self.parts: list[Part] = []
+        end = 0
+        for entry, chunks in (*mine, *_divide(divided, writer, writers)):
+            if chunks:
+                tensor = leaves[entry.block].tensor
+                self.parts.append(Part(entry, chunks, tensor, _version(tensor), end))
+                end += self.parts[-1].nbytes + -self.parts[-1].nbytes % 16  # This aligns every dtype.
+        self.nbytes = end
+        self.changed: list[str] = []
+        """The tensors that torch has modified in place between the creation of the share and their copy."""
+        devices = {leaf.tensor.device for leaf in leaves if leaf.tensor.is_cuda}
+        self._ready = {device: torch.cuda.current_stream(device).record_event() for device in devices}
+        self._buffer: torch.Tensor | None = None
+        self._lock = threading.Lock()
+
+    def stage(self, only: Callable[[torch.Tensor], bool] | None = None) -> None:
+        """Copy the tensors that are not copied yet, or those among them that `only` accepts.
+
+        Any thread may call this method. A second caller waits for the first.
+        """
+        with self._lock:
+            for part in self.parts:
+                if part.source is not None and (only is None or only(part.source)):
+                    with self._stream(part.source.device):
+                        self._copy(part, part.source)
+                    if _version(part.source) != part.version:
+                        self.changed.append(part.entry.name)
+                    part.source = None
+
+    def _stream(self, device: torch.device) -> AbstractContextManager[object]:
+        """Return a context in which copies wait for the last update, but not for the next forward pass."""
+        if device not in self._ready:
+            return nullcontext()
+        stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        stream.wait_event(self._ready[device])
+        return torch.cuda.stream(stream)
+
+    def _copy(self, part: Part, source: torch.Tensor) -> None:
+        if self._buffer is None:
+            self._buffer = allocate(self.nbytes)
+        start, whole = part.start, whole_box(part.entry)
+        for box in merge(part.chunks):
+            piece = source[box.within(whole)]
+            copy(self._buffer[start : start + piece.nbytes].view(piece.dtype).view(box.shape), piece)
+            start += piece.nbytes
+
+    def chunks(self) -> Iterator[tuple[TensorEntry, Box, memoryview]]:
+        """Yield each chunk's tensor, slice and bytes.
+
+        The bytes of a contiguous host tensor that is not staged are the live tensor's own memory.
+        """
+        self.stage(lambda tensor: on_device(tensor) or not tensor.is_contiguous())
+        for part in self.parts:
+            if part.source is None:
+                assert self._buffer is not None, "a share is written once"
+                memory = self._buffer[part.start :]
+            else:
+                first = sum(map(mul, part.chunks[0].offset, part.source.stride()))
+                memory = memory_of(part.source)[first * part.source.itemsize :]
+            data = memory_view(memory)
+            for box in part.chunks:
+                size = box.size * ITEMSIZES[part.entry.dtype]
+                yield part.entry, box, data[:size]
+                data = data[size:]
+
+    def release(self) -> None:
+        """Free the staged copy."""
+        with self._lock:
+            self._buffer = None
+
+
+def allocate(nbytes: int) -> torch.Tensor:
+    """Allocate host memory that returns to the operating system when it is freed."""
+    memory = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE)
+    with suppress(AttributeError, OSError):
+        memory.madvise(mmap.MADV_HUGEPAGE)  # With small pages, page faults take longer than the copy.
+        memory.madvise(mmap.MADV_DONTFORK)  # A data loader's worker would keep the memory alive.
+    return torch.frombuffer(memory, dtype=torch.uint8)
+
+
+def copy(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Copy the bits of a tensor into another tensor of the same shape and dtype."""
+    if all(tensor.is_contiguous() and not on_device(tensor) for tensor in (target, source)):
+        # numpy copies on this thread alone. torch would start a second team of threads beside training's.
+        np.asarray(memory_view(memory_of(target)))[:] = np.asarray(memory_view(memory_of(source)))
+        return
+    # torch refuses to write to an expanded tensor, so each repeated element is written once.
+    once = tuple(slice(None if stride else 1) for stride in target.stride())
+    kind = _INTEGERS.get(source.dtype.itemsize, source.dtype)  # Some dtypes have no copy kernel.
+    target.view(kind)[once].copy_(source.view(kind)[once])
+
+
+def identity(tensor: torch.Tensor) -> tuple[object, ...]:
+    """Return a value that is equal for tied tensors, which are the same view of the same memory."""
+    if not tensor.numel():
+        return (id(tensor),)
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def whole_box(entry: TensorEntry) -> Box:
+    """Return the slice that covers all of a rank's local tensor."""
+    return Box((0,) * len(entry.shape), entry.shape)
+
+
+def merge(chunks: Iterable[Box]) -> list[Box]:
+    """Join a tensor's chunks, given in row-major order, into larger slices."""
+    merged: list[Box] = []
+    for box in chunks:
+        while merged and (union := _union(merged[-1], box)) is not None:
+            merged.pop()
+            box = union
+        merged.append(box)
+    return merged
+
+
+def _union(first: Box, second: Box) -> Box | None:
+    """Return the slice whose elements in row-major order are those of `first` followed by `second`."""
+    dim = next(d for d, (a, b) in enumerate(zip(first.offset, second.offset, strict=True)) if a != b)
+    after = slice(dim + 1, None)
+    if (
+        second.offset[dim] != first.offset[dim] + first.shape[dim]
+        or any(length != 1 for length in (*first.shape[:dim], *second.shape[:dim]))
+        or (first.offset[after], first.shape[after]) != (second.offset[after], second.shape[after])
+    ):
+        return None
+    return Box(first.offset, (*first.shape[:dim], first.shape[dim] + second.shape[dim], *first.shape[after]))
+
+
+def _describe(leaves: list[Leaf]) -> list[TensorEntry]:
+    first: dict[tuple[object, ...], int] = {}
+    entries = []
+    for index, leaf in enumerate(leaves):
+        tensor = leaf.tensor
+        shape, stride = tuple(tensor.shape), tensor.stride()
+        # A tensor that is allocated at a resume gets its memory format back, such as channels_last.
+        is_permuted = (
+            not tensor.is_contiguous() and is_gapless(shape, stride) and not overlaps_itself(shape, stride)
+        )
+        block = first.setdefault((*identity(tensor), leaf.dist), index)
+        dtype, device = NAMES[tensor.dtype], tensor.device.type
+        entries.append(
+            TensorEntry(leaf.path, dtype, shape, stride if is_permuted else None, block, 0, device, leaf.dist)
+        )
+    return entries
+
+
+def _is_small_array(entry: TensorEntry) -> bool:
+    return entry.dtype == "uint8" and len(entry.shape) == 1 and entry.shape[0] < PRIVATE_BYTES
+
+
+def _chunks(entry: TensorEntry) -> list[Box]:
+    whole = whole_box(entry)
+    return list(pieces(whole, CHUNK_BYTES // ITEMSIZES[entry.dtype])) if whole.size else []
+
+
+def _divide(entries: list[TensorEntry], writer: int, writers: int) -> Iterator[tuple[TensorEntry, list[Box]]]:
+    """Yield the chunks whose middle lies in this writer's fraction of the tensors' bytes."""
+    total = sum(whole_box(entry).size * ITEMSIZES[entry.dtype] for entry in entries)
+    start = 0
+    for entry in entries:
+        mine = []
+        for box in _chunks(entry):
+            size = box.size * ITEMSIZES[entry.dtype]
+            if (start + size // 2) * writers // total == writer:
+                mine.append(box)
+            start += size
+        yield entry, mine
+
+
+def _version(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version

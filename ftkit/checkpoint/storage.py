@@ -1,0 +1,229 @@
+"""Read, write, list and delete the files of a checkpoint directory, on any file system that fsspec supports.
+
+Every operation is retried a few times and then raises `StorageError`. A file that does not exist raises
+`FileNotFoundError` instead, so callers never confuse an unreachable store with an empty one. No operation
+renames a file.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, Final, TypeVar
+
+import fsspec
+import tenacity
+from fsspec.implementations.local import LocalFileSystem
+
+from ftkit.errors import ConfigError, StorageError
+
+_T = TypeVar("_T")
+
+ATTEMPTS: Final = 4
+"""How often an operation is tried. The clients for object stores also retry each request on their own."""
+FIRST_WAIT_S: Final = 0.2
+PART_BYTES: Final = 5 << 20
+"""The size of one part of an upload. The client buffers each part, and S3 accepts no smaller size."""
+
+_EXTRAS: Final = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
+_LASTING: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
+"""The errors that an immediate retry would not fix."""
+
+
+def redact(text: str) -> str:
+    """Remove user names, passwords and query strings from the URLs in a text."""
+    text = re.sub(r"(?<=://)[^\s'\"]*@", "", text)
+    return re.sub(r"(://[^\s?'\"]*)\?[^\s'\"]*", r"\1", text)
+
+
+class Storage:
+    """A directory in a file system or an object store. All paths are relative to that directory."""
+
+    def __init__(self, url: str | os.PathLike[str]) -> None:
+        """Check that the URL's file system is installed, without contacting the store."""
+        self._url = os.fspath(url)
+        self.url = redact(self._url)
+        """The URL without credentials, for messages."""
+        self._protocol = fsspec.core.split_protocol(self._url)[0] or "file"
+        try:
+            kind = fsspec.get_filesystem_class(self._protocol)
+        except ImportError as error:
+            extra = _EXTRAS.get(self._protocol)
+            advice = f"run `pip install 'ftkit[{extra}]'`" if extra else str(error)
+            raise ConfigError(f"checkpoint_dir={self.url} needs a missing package: {advice}") from error
+        except ValueError as error:
+            raise ConfigError(
+                f"checkpoint_dir={self.url} has the unknown scheme {self._protocol!r}; use a path, or a URL "
+                "such as s3://bucket/run"
+            ) from error
+        self.is_local = issubclass(kind, LocalFileSystem)
+        if self.is_local:  # The script may change its working directory later.
+            self._url = kind._strip_protocol(self._url)
+        self.threads = 4 if self.is_local else 12
+        """The number of reads that are worth running at the same time."""
+
+    @cached_property
+    def _opened(self) -> tuple[Any, str]:
+        if self.is_local:
+            return LocalFileSystem(), self._url
+        # Other processes write to the directory, so a cached listing would be out of date.
+        fs, root = fsspec.core.url_to_fs(self._url, use_listings_cache=False)
+        return fs, root.rstrip("/")
+
+    @property
+    def _fs(self) -> Any:
+        return self._opened[0]
+
+    def _full(self, path: str) -> str:
+        return f"{self._opened[1]}/{path}" if path else self._opened[1]
+
+    def _retry(self, verb: str, path: str, operation: Callable[[], _T], *, may_be_absent: bool = True) -> _T:
+        def is_transient(error: BaseException) -> bool:
+            if isinstance(error, FileNotFoundError | PermissionError | StorageError):
+                return False
+            return isinstance(error, Exception) and getattr(error, "errno", None) not in _LASTING
+
+        retrying = tenacity.Retrying(
+            retry=tenacity.retry_if_exception(is_transient),
+            stop=tenacity.stop_after_attempt(ATTEMPTS),
+            wait=tenacity.wait_random_exponential(multiplier=FIRST_WAIT_S),
+            reraise=True,
+        )
+        try:
+            return retrying(operation)
+        except Exception as error:  # Each client library has exception classes of its own.
+            if isinstance(error, StorageError) or (may_be_absent and isinstance(error, FileNotFoundError)):
+                raise
+            where = posixpath.join(self.url, path) if path else self.url
+            # The cause is left out of the traceback, because its text may contain credentials.
+            raise StorageError(
+                f"could not {verb} {where}: {type(error).__name__}: {redact(str(error))}"
+            ) from None
+
+    def list(self, folder: str = "") -> dict[str, int | None]:
+        """Return the names in a folder, with the size of each file and None for each subfolder.
+
+        A folder that does not exist is empty. A bucket that does not exist is an error.
+        """
+
+        def attempt() -> dict[str, int | None]:
+            full = self._full(folder)
+            try:
+                found = self._fs.ls(full, detail=True)
+            except FileNotFoundError:
+                if self._protocol in _EXTRAS and not folder:
+                    self._fs.ls(full.partition("/")[0])
+                return {}
+            if not folder and [item["type"] for item in found if item["name"] == full] == ["file"]:
+                raise NotADirectoryError(errno.ENOTDIR, "it is a file and not a directory")
+            return {
+                posixpath.basename(name): None if item["type"] == "directory" else item["size"]
+                for item in found
+                if (name := item["name"].rstrip("/")) != full
+            }
+
+        return self._retry("list", folder, attempt, may_be_absent=False)
+
+    def read(self, path: str) -> bytes:
+        """Return the content of a file."""
+        return self._retry("read", path, lambda: bytes(self._fs.cat_file(self._full(path))))
+
+    def read_into(self, path: str, position: int, views: Sequence[memoryview]) -> bool:
+        """Fill the views with consecutive bytes of a file. Return False if the file ends too early."""
+
+        def local() -> bool:
+            with open(self._full(path), "rb") as file:
+                file.seek(position)
+                return all(file.readinto(view) == len(view) for view in views)
+
+        def remote() -> bool:
+            size = sum(map(len, views))
+            data = memoryview(self._fs.cat_file(self._full(path), start=position, end=position + size))
+            if len(data) != size:
+                return False
+            for view in views:
+                view[:], data = data[: len(view)], data[len(view) :]
+            return True
+
+        return self._retry("read", path, local if self.is_local else remote)
+
+    def write(
+        self, path: str, parts: Sequence[bytes | memoryview], *, durable: bool = True, replace: bool = True
+    ) -> None:
+        """Write a file. If `durable` is true, the file survives a power cut afterwards.
+
+        With `replace=False`, an existing local file is an error, because replacing it would leave it
+        incomplete for a moment. An object store replaces a file in one step.
+        """
+
+        def local() -> None:
+            full = self._full(path)
+            _make_folder(os.path.dirname(full))
+            with open(full, "wb" if replace else "xb") as file:
+                try:
+                    file.writelines(parts)
+                    file.flush()
+                    if durable:
+                        os.fsync(file.fileno())
+                except OSError:
+                    os.unlink(full)  # This frees space on a full disk, and lets the next attempt create it.
+                    raise
+            if durable:
+                _sync_folder(os.path.dirname(full))
+
+        def remote() -> None:
+            full = self._full(path)
+            if self._protocol not in _EXTRAS:  # Object stores have no folders, and would create the bucket.
+                self._fs.makedirs(posixpath.dirname(full), exist_ok=True)
+            file = self._fs.open(full, "wb", block_size=PART_BYTES)
+            try:
+                for part in parts:
+                    for start in range(0, len(part), PART_BYTES):
+                        file.write(part[start : start + PART_BYTES])
+                file.close()
+            except BaseException:
+                with suppress(Exception):
+                    file.discard()  # The store would keep the parts of an unfinished upload.
+                with suppress(AttributeError):
+                    file.closed = True  # Otherwise the garbage collector would complete the upload.
+                raise
+
+        self._retry("write", path, local if self.is_local else remote, may_be_absent=False)
+
+    def delete(self, path: str) -> None:
+        """Delete a file if it exists."""
+        with suppress(FileNotFoundError):
+            self._retry("delete", path, lambda: self._fs.rm_file(self._full(path)))
+
+    def delete_if_empty(self, folder: str) -> None:
+        """Delete a folder unless it contains something."""
+        if self._protocol not in _EXTRAS:
+            with suppress(OSError):
+                self._fs.rmdir(self._full(folder))
+
+
+def _make_folder(path: str) -> None:
+    """Create a folder and its parents, so that they survive a power cut."""
+    if not os.path.isdir(path):
+        parent = os.path.dirname(path)
+        _make_folder(parent)
+        with suppress(FileExistsError):
+            os.mkdir(path)
+        _sync_folder(parent)
+
+
+def _sync_folder(path: str) -> None:
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EACCES):
+            raise  # The listed errors mean that this folder cannot be synchronized at all.

@@ -1,0 +1,328 @@
+"""Write, commit, resume from and delete the checkpoints in one directory.
+
+Each writer stores its share and gets a receipt. One process then commits the checkpoint by writing the
+manifest. A checkpoint exists only once its manifest is complete.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import msgspec
+
+from ftkit.checkpoint.catalog import Catalog, Checkpoint
+from ftkit.checkpoint.manifest import (
+    COMMITTING,
+    DAMAGED,
+    INDEX,
+    MANIFEST,
+    OWNER,
+    Index,
+    Manifest,
+    check,
+    checkpoint_name,
+    checksum,
+    dump,
+    parse,
+    step_of,
+)
+from ftkit.checkpoint.parallel import in_parallel
+from ftkit.checkpoint.reader import Reader
+from ftkit.checkpoint.share import Share
+from ftkit.checkpoint.storage import Storage
+from ftkit.checkpoint.writer import write_share
+from ftkit.errors import (
+    CheckpointDamaged,
+    CheckpointError,
+    CheckpointMismatch,
+    NoUsableCheckpoint,
+    StorageError,
+)
+from transport.errors import MalformedState, StateMismatch
+
+__all__ = ["Checkpoint", "CheckpointStore", "Receipt", "checkpoint_name"]
+
+logger = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+
+class Receipt(msgspec.Struct, frozen=True):
+    """The confirmation that one writer has stored its share of one rank's state."""
+
+    rank: int
+    ranks: int
+    writer: int
+    writers: int
+    checksum: str
+    """The checksum of the file that lists the share's chunks."""
+
+    @property
+    def file(self) -> str:
+        """Return the name of the file that lists the share's chunks."""
+        return f"rank{self.rank}-writer{self.writer}.json"
+
+
+def _receipt(index: Index, raw: bytes) -> Receipt:
+    return Receipt(index.rank, index.ranks, index.writer, index.writers, checksum(raw))
+
+
+class CheckpointStore:
+    """The checkpoints of one job, in a local directory or an object store.
+
+    Any thread may call the methods. They raise `StorageError` if the store is unreachable, full or refuses
+    access.
+    """
+
+    def __init__(self, url: str | os.PathLike[str]) -> None:
+        """Raise `ConfigError` if the URL's scheme is unknown or needs a missing package."""
+        self._storage = Storage(url)
+        self.url = self._storage.url
+        """The URL without credentials, for messages."""
+        self._receipts: dict[str, Receipt] = {}
+        """The result of the last call of `receipts` by path, so that polling reads each file once."""
+
+    def checkpoints(self) -> list[Checkpoint]:
+        """Return all checkpoints, newest first, including those that are damaged."""
+        return Catalog(self._storage).checkpoints
+
+    # -- writing -----------------------------------------------------------------------------------------
+
+    def write(self, name: str, share: Share, *, stage: bool = True) -> Receipt:
+        """Store a share of the checkpoint `name` durably, and free the share's staged copy.
+
+        With `stage=False`, host tensors are written without a copy. They must not change during the call.
+        """
+        step_of(name)
+        try:
+            if stage:  # Training may be waiting for the copy, so it comes before any request to the store.
+                share.stage()
+            base = Catalog(self._storage).newest_good()
+            index = write_share(self._storage, name, share, base.manifest if base else None)
+        finally:
+            share.release()
+        raw = dump(index)
+        receipt = _receipt(index, raw)
+        self._storage.write(f"{name}/{receipt.file}", [raw], durable=False)
+        return receipt
+
+    def receipts(self, name: str) -> list[Receipt]:
+        """Return the receipts of the shares that are stored completely. A commit removes the receipts."""
+        known, found = self._receipts, {}
+        for file in filter(INDEX.fullmatch, sorted(self._storage.list(name))):
+            path = f"{name}/{file}"
+            with suppress(FileNotFoundError, CheckpointDamaged):  # Its writer has not finished.
+                if path not in known:
+                    raw = self._storage.read(path)
+                    known[path] = _receipt(parse(raw, Index, path), raw)
+                found[path] = known[path]
+        self._receipts = found
+        return list(found.values())
+
+    def is_committed(self, name: str) -> bool:
+        """Return whether the manifest of a checkpoint has been written completely."""
+        files = self._storage.list(name)
+        return MANIFEST in files and (
+            COMMITTING not in files or Catalog(self._storage).find(name) is not None
+        )
+
+    def commit(
+        self,
+        name: str,
+        receipts: Iterable[Receipt],
+        *,
+        info: Mapping[str, Any] | None = None,
+        number: int | None = None,
+        allowed: Callable[[], bool] = lambda: True,
+    ) -> Checkpoint | None:
+        """Write the manifest of a checkpoint whose shares are all stored, unless it is committed already.
+
+        Checkpoints are ordered by `number` and then by step. The default exceeds all existing numbers.
+        `allowed` is called right before the manifest is written. If it returns False, the result is None.
+        Raise `CheckpointError` if a share is missing, or if the writers held different tensors.
+        """
+        receipts = sorted(receipts, key=lambda receipt: (receipt.rank, receipt.writer))
+        catalog = Catalog(self._storage)
+        if committed := catalog.find(name):
+            return committed
+        if number is None:
+            number = 1 + max((one.manifest.number for one in catalog.checkpoints if one.manifest), default=0)
+        try:
+            indexes = in_parallel(lambda receipt: self._index(name, receipt), receipts, self._storage.threads)
+            manifest = _merge(name, indexes, number, dict(info or {}))
+            if missing := catalog.find_missing(manifest):
+                raise CheckpointError(f"cannot commit the checkpoint {name}: {missing}")
+            raw = dump(manifest)
+            self._storage.write(f"{name}/{COMMITTING}", [])
+            if not allowed():
+                return None
+            self._storage.write(f"{name}/{MANIFEST}", [raw], replace=False)
+        except CheckpointError:
+            if committed := Catalog(self._storage).find(name):  # Another process was faster.
+                return committed
+            raise
+        with suppress(StorageError):  # The checkpoint exists. Retention removes these files with it.
+            leftovers = [f"{name}/{file}" for file in (COMMITTING, *(one.file for one in receipts))]
+            in_parallel(self._storage.delete, leftovers, self._storage.threads)
+        return Checkpoint(name, manifest)
+
+    def _index(self, name: str, receipt: Receipt) -> Index:
+        path = f"{name}/{receipt.file}"
+        with suppress(FileNotFoundError):
+            raw = self._storage.read(path)
+            if checksum(raw) == receipt.checksum:
+                return parse(raw, Index, path)
+        raise CheckpointError(
+            f"cannot commit the checkpoint {name}: {path} is missing in {self.url} or has changed. All "
+            "replicas must see the same checkpoint_dir, such as a shared file system or an object store"
+        )
+
+    # -- deleting ----------------------------------------------------------------------------------------
+
+    def prune(self, keep: int, *, allowed: Callable[[], bool] = lambda: True) -> None:
+        """Delete abandoned attempts, and all checkpoints before the newest `keep` good ones.
+
+        With `keep=0`, all checkpoints are kept. Shards that a remaining checkpoint reuses are kept, and so is
+        every file that ftkit did not write.
+
+        `allowed` is called before each deletion. If it returns False, nothing more is deleted.
+        """
+        paths = Catalog(self._storage).expendable(keep)
+        for path in paths:
+            if not allowed():
+                return
+            self._storage.delete(path)
+        for folder in {path.partition("/")[0] for path in paths}:
+            self._storage.delete_if_empty(folder)
+
+    def discard(self, name: str) -> None:
+        """Try to delete the files of an attempt that will not be committed. Never raise `StorageError`."""
+        step_of(name)
+        with suppress(StorageError):
+            catalog = Catalog(self._storage)
+            if catalog.find(name) is None:
+                needed = {path for one in catalog.checkpoints if one.manifest for path in one.manifest.shards}
+                # An incomplete manifest goes first, because it would count as damage without `COMMITTING`.
+                for file in sorted(catalog.files.get(name, ()), key=lambda file: file != MANIFEST):
+                    if f"{name}/{file}" not in needed:
+                        self._storage.delete(f"{name}/{file}")
+                self._storage.delete_if_empty(name)
+
+    # -- reading -----------------------------------------------------------------------------------------
+
+    def reader(self, checkpoint: Checkpoint) -> Reader:
+        """Return a reader for a checkpoint, or raise the error that is already known about it."""
+        if checkpoint.error is not None:
+            raise checkpoint.error
+        assert checkpoint.manifest is not None, "a checkpoint without a manifest has an error"
+        return Reader(self._storage, checkpoint.manifest)
+
+    def read(self, checkpoint: Checkpoint, into: object = None, *, rank: int = 0, ranks: int = 1) -> object:
+        """Return the state of one rank of a replica group. The tensors in `into` are filled in place.
+
+        Raises:
+            StateMismatch: `into` does not fit. Nothing was written to it.
+            CheckpointDamaged: a shard is missing, truncated or corrupt. `into` may be partly overwritten.
+        """
+        return self.reader(checkpoint).state(into, rank, ranks)
+
+    def resume(
+        self, load: Callable[[Checkpoint], _T], *, agree: Callable[[bool], bool] = lambda failed: failed
+    ) -> tuple[Checkpoint, _T] | None:
+        """Call `load` with the newest checkpoint, and with earlier ones while it raises `CheckpointDamaged`.
+
+        Return the checkpoint and the result of `load`, or None if the directory has no checkpoint. After each
+        try, `agree` receives whether it failed on this rank, and returns whether it failed on any rank.
+
+        Raises:
+            NoUsableCheckpoint: there are checkpoints, but all are damaged.
+            CheckpointMismatch: `load` raised `StateMismatch`.
+            CheckpointTooNew: a later release of ftkit has written to the directory.
+        """
+        catalog = Catalog(self._storage)
+        catalog.refuse_newer_format()
+        problems = []
+        for checkpoint in catalog.checkpoints:
+            problem = ""
+            try:
+                self.reader(checkpoint)
+                result = load(checkpoint)
+            except CheckpointDamaged as error:
+                problem = str(error)
+            except StateMismatch as error:
+                raise CheckpointMismatch(
+                    f"the checkpoint {checkpoint.name} in {self.url} belongs to another model or script: "
+                    f"{error}. Use another checkpoint_dir for a new training"
+                ) from error
+            failed = agree(bool(problem))
+            with suppress(StorageError):
+                if problem and checkpoint.error is None:
+                    self._storage.write(f"{checkpoint.name}/{DAMAGED}", [f"{problem}\n".encode()])
+                elif not failed and checkpoint.was_damaged:  # Somebody has repaired it.
+                    self._storage.delete(f"{checkpoint.name}/{DAMAGED}")
+            if not failed:
+                return checkpoint, result
+            problem = problem or "another rank of this replica group could not read its part"
+            problems.append(f"{checkpoint.name}: {problem}")
+            is_last = checkpoint is catalog.checkpoints[-1]
+            logger.warning(
+                "the checkpoint %s in %s is damaged: %s%s",
+                checkpoint.name,
+                self.url,
+                problem,
+                "" if is_last else "; falling back to the previous checkpoint",
+            )
+        if problems:
+            raise NoUsableCheckpoint(
+                f"{self.url} contains checkpoints, but none is usable ({'; '.join(problems)}). Restore the "
+                "damaged files, or use another checkpoint_dir to train from the beginning"
+            )
+        return None
+
+    # -- the job that uses the directory -----------------------------------------------------------------
+
+    def read_owner(self) -> dict[str, Any] | None:
+        """Return the value that `write_owner` stored last, or None if there is no complete one."""
+        try:
+            return msgspec.json.decode(self._storage.read(OWNER), type=dict[str, Any])
+        except (FileNotFoundError, msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+            return None
+
+    def write_owner(self, owner: Mapping[str, Any]) -> None:
+        """Store a description of the job that uses the directory."""
+        self._storage.write(OWNER, [msgspec.json.encode(owner)], durable=False)
+
+
+def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any]) -> Manifest:
+    """Build a manifest from the indexes of all writers, sorted by rank and writer."""
+    ranks, writers = (indexes[0].ranks, indexes[0].writers) if indexes else (1, 1)
+    expected = [(rank, ranks, writer, writers) for rank in range(ranks) for writer in range(writers)]
+    if [(one.rank, one.ranks, one.writer, one.writers) for one in indexes] != expected:
+        raise CheckpointError(
+            f"cannot commit the checkpoint {name}: it needs one share from each of {writers} writers for "
+            f"each of {ranks} ranks, but has {len(indexes)} shares"
+        )
+    states = []
+    for start in range(0, len(indexes), writers):
+        group = indexes[start : start + writers]
+        if len({one.layout for one in group}) > 1:
+            raise CheckpointError(
+                f"cannot commit the checkpoint {name}: the replicas' states have tensors with different "
+                "names or shapes"
+            )
+        chunks = [chunk for one in group for chunk in one.state.chunks]
+        states.append(msgspec.structs.replace(group[0].state, chunks=chunks))
+    shards = {path: shard for one in indexes for path, shard in one.shards.items()}
+    manifest = Manifest(
+        step=step_of(name), number=number, time=time.time(), info=info, shards=shards, ranks=states
+    )
+    try:
+        check(manifest)
+    except MalformedState as error:
+        raise CheckpointError(f"cannot commit the checkpoint {name}: {error}") from error
+    return manifest

@@ -1,0 +1,128 @@
+"""Write one writer's share as safetensors files, except for the chunks that an earlier checkpoint has."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ftkit.checkpoint.manifest import Chunk, Index, Manifest, RankState, Shard, checksum
+from ftkit.checkpoint.parallel import in_parallel
+from ftkit.checkpoint.share import Share, merge
+from ftkit.checkpoint.storage import Storage
+from transport.state.boxes import Box
+from transport.state.dtypes import ITEMSIZES
+from transport.state.encoded import safetensors_header
+from transport.state.manifest import TensorEntry
+
+SHARD_BYTES: Final = 64 << 20
+"""The size after which a shard takes no further tensor."""
+MIN_REUSE: Final = 1 / 32
+"""The fraction of an earlier shard that must be unchanged for the shard to be reused.
+
+A reused shard cannot be deleted. Without this limit, a few constant bytes would keep a large file forever.
+"""
+THREADS: Final = 2
+"""The number of shards that are written at once. One thread writes while the other waits for the store."""
+
+
+class _Staged(NamedTuple):
+    entry: TensorEntry
+    box: Box
+    data: memoryview
+    checksum: str
+
+
+def write_share(storage: Storage, folder: str, share: Share, base: Manifest | None) -> Index:
+    """Write the chunks of a share that the checkpoint `base` lacks, and return where all chunks are."""
+    staged = [_Staged(entry, box, data, checksum(data)) for entry, box, data in share.chunks()]
+    chunks, shards, new = [], {}, []
+    for item, old in zip(staged, _find_unchanged(staged, base), strict=True):
+        if old is None or base is None:
+            new.append(item)
+        else:
+            chunks.append(msgspec.structs.replace(old, offset=item.box.offset))
+            shards[old.shard] = base.shards[old.shard]
+    prefix = f"{folder}/rank{share.rank}-writer{share.writer}"
+    files = {f"{prefix}-{number}.safetensors": items for number, items in enumerate(_pack(new))}
+    written = in_parallel(lambda path: _write_shard(storage, path, files[path]), list(files), THREADS)
+    for path, (shard, placed) in zip(files, written, strict=True):
+        shards[path] = shard
+        chunks += placed
+    if share.writer == 0:
+        state = RankState(tree=share.tree, tensors=share.tensors, chunks=chunks, models=share.models)
+    else:
+        state = RankState(tree=None, tensors=[], chunks=chunks)
+    return Index(
+        rank=share.rank,
+        ranks=share.ranks,
+        writer=share.writer,
+        writers=share.writers,
+        layout=share.layout,
+        shards=shards,
+        state=state,
+    )
+
+
+def _find_unchanged(staged: list[_Staged], base: Manifest | None) -> list[Chunk | None]:
+    """Return, for each staged chunk, the chunk of `base` to reuse, or None."""
+    if base is None:
+        return [None] * len(staged)
+    known = {(c.tensor, c.shape, c.checksum): c for state in base.ranks for c in state.chunks}
+    found = [known.get((item.entry.name, item.box.shape, item.checksum)) for item in staged]
+    used: Counter[str] = Counter()
+    for item, old in zip(staged, found, strict=True):
+        if old is not None:
+            used[old.shard] += len(item.data)
+    worthwhile = {
+        path
+        for path, shard in base.shards.items()
+        if used[path] >= MIN_REUSE * (shard.size - shard.header_size)
+    }
+    return [old if old is not None and old.shard in worthwhile else None for old in found]
+
+
+def _pack(staged: list[_Staged]) -> Iterator[list[_Staged]]:
+    """Yield the chunks of each shard. The chunks of one tensor stay together."""
+    items: list[_Staged] = []
+    size = 0
+    for item in staged:
+        if size >= SHARD_BYTES and item.entry is not items[-1].entry:
+            yield items
+            items, size = [], 0
+        items.append(item)
+        size += len(item.data)
+    if items:
+        yield items
+
+
+def _write_shard(storage: Storage, path: str, items: list[_Staged]) -> tuple[Shard, list[Chunk]]:
+    items = sorted(items, key=lambda item: -ITEMSIZES[item.entry.dtype])  # This aligns every tensor.
+    header = safetensors_header(
+        (_slice_name(entry, box), entry.dtype, box.shape)
+        for entry, group in groupby(items, key=lambda item: item.entry)
+        for box in merge(item.box for item in group)
+    )
+    storage.write(path, [header, *(item.data for item in items)])
+    chunks, position = [], len(header)
+    for entry, box, data, digest in items:
+        chunks.append(Chunk(entry.name, box.offset, box.shape, path, position, digest))
+        position += len(data)
+    return Shard(position, len(header), checksum(header)), chunks
+
+
+def _slice_name(entry: TensorEntry, box: Box) -> str:
+    """Return the name of a slice in a shard, such as `model/weight[0:512,0:1024]`.
+
+    A whole tensor keeps its name. The bounds of a DTensor's slice refer to the global tensor.
+    """
+    shape, origin = entry.shape, (0,) * len(entry.shape)
+    if entry.dist is not None and entry.dist.offset is not None:
+        shape, origin = entry.dist.shape, entry.dist.offset
+    if box.shape == shape:
+        return entry.name
+    bounds = (f"{o + a}:{o + a + n}" for o, a, n in zip(origin, box.offset, box.shape, strict=True))
+    return f"{entry.name}[{','.join(bounds)}]"
