@@ -96,8 +96,8 @@ class Transport(Protocol):
         `joiners` lists the addresses of all processes that fetch this version at the same time, including
         this one, in the same order everywhere. The joiners serve verified chunks to each other, so the
         sources send each byte about once. After the fetch, a joiner keeps serving from the memory of `into`
-        until `withdraw`. With `reuse`, chunks that `into` already holds are recognized by their checksums and
-        are not fetched.
+        until `withdraw`. With `reuse`, tensors that `into` already holds are recognized by their checksums
+        and are not fetched.
         """
         ...
 

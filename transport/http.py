@@ -9,10 +9,12 @@ import secrets
 import ssl
 import threading
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
+from typing import cast
 
 import torch
 
@@ -22,16 +24,19 @@ from transport.errors import TransportAborted, TransportError
 from transport.joiner.context import Settings
 from transport.joiner.fetch import Fetch
 from transport.joiner.link import Link
+from transport.joiner.offer import OfferFetch
 from transport.joiner.sharded import ShardedFetch
 from transport.near import NearLink
 from transport.source.connection import Limits
 from transport.source.memory import Memory, copy_of
+from transport.source.offer import Offered, publication_of
 from transport.source.publication import Board, Publication, Sender
 from transport.source.server import Server
 from transport.state.encoded import Encoded, encode
 from transport.state.files import open_file
 from transport.state.folders import open_folder
 from transport.state.manifest import DEFAULT_CHUNK, MAX_CHUNK, MIN_CHUNK
+from transport.state.pieces import Known
 from transport.state.staging import wait_for_device
 from transport.threadpool import ThreadPool
 
@@ -95,6 +100,9 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._min_rate = min_rate
         self._same_host = same_host
         self._board = Board()
+        self.offer({})
+        self.known: Known | None = None
+        """An optional source of tensors' checksums, which saves hashing them when a fetch has `reuse`."""
         self._spare: torch.Tensor | None = None
         """A buffer that is left over from the last `publish(..., snapshot=True)`.
 
@@ -131,6 +139,18 @@ class HTTPTransport(DeprecatedHTTPNames):
     def address(self) -> str:
         """The URL at which peers reach this transport as a source."""
         return self._address
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The number of bytes per checksum in the states that this transport serves."""
+        return self._chunk_bytes
+
+    def offer(self, tensors: Mapping[str, Offered]) -> None:
+        """Let peers copy these tensors with `fetch_offer` while this process keeps using them.
+
+        The offer replaces the previous offer, and is independent of `publish` and `withdraw`.
+        """
+        self._board.offer = publication_of(tensors, self._chunk_bytes)
 
     def publish(self, version: str, state: object, *, snapshot: bool = False) -> None:
         """Make `state` available to peers under the name `version` until `withdraw` is called.
@@ -169,7 +189,13 @@ class HTTPTransport(DeprecatedHTTPNames):
         if snapshot:
             spare, self._spare = self._spare, None
             memory = copy_of(encoded.size, [(0, encoded.views(0, encoded.size))], spare)
-        self._board.put(Publication(encoded.manifest, memory, sender=self.sender))
+        known, blocks = (None, []) if snapshot else (self.known, encoded.memories)
+
+        def checksums(block: int) -> Sequence[bytes] | None:
+            found = known and known(blocks[block], self._chunk_bytes)
+            return None if memory.leaving else found  # after `withdraw`, clients read a copy
+
+        self._board.put(Publication(encoded.manifest, memory, sender=self.sender, known=checksums))
 
     def withdraw(self, *, keep: bool = True) -> None:
         """Stop publishing the state, and wait until no peer is reading its tensors.
@@ -263,6 +289,35 @@ class HTTPTransport(DeprecatedHTTPNames):
         )
         return self._run(fetch)
 
+    def fetch_offer(
+        self,
+        source: str,
+        into: Mapping[str, torch.Tensor],
+        *,
+        deadline_s: float,
+        progress: Callable[[Progress], None] | None = None,
+        before_write: Callable[[], None] = lambda: None,
+        unless: str = "",
+    ) -> tuple[str, list[str]]:
+        """Copy the tensors that a source offers into the flat uint8 tensors of the same name and size.
+
+        Only pieces that differ are sent, and `before_write` is called first if there are any. The source may
+        change its tensors at any time, so the copy only saves work for a later `fetch` with `reuse`.
+
+        Return the id of the offer, and the names of the tensors that are now equal. Nothing is compared or
+        copied if the id is `unless`.
+        """
+        fetch = OfferFetch(
+            source,
+            into,
+            replace(self._settings(progress), stream=None),
+            deadline_s=deadline_s,
+            progress=progress,
+            before_write=before_write,
+            unless=unless,
+        )
+        return cast("tuple[str, list[str]]", self._run(fetch))
+
     def _settings(self, progress: Callable[[Progress], None] | None) -> Settings:
         _check_token(self._token())
         return Settings(
@@ -271,6 +326,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             streams=self._streams,
             stall_s=self._stall_s,
             min_rate=self._min_rate,
+            known=self.known,
             report_chunks=progress is not None,
         )
 

@@ -7,7 +7,7 @@ source might hold diverged data. The bytes are accepted only if the source confi
 change during the transfer.
 
 Any data that the group fails to deliver is fetched over HTTP with checksums. The group is not used for
-partial states, for tensors on a device, or when the source is on the same host and its memory can be read
+resharding, for tensors on a device, or when the source is on the same host and its memory can be read
 directly (`near.py`). Nothing is pickled.
 
 The caller owns the process group. This module aborts the group when an operation fails or is abandoned,
@@ -41,7 +41,7 @@ from transport.http import HTTPTransport
 from transport.joiner.ask import SMALL_BODY, ask, checked_body
 from transport.joiner.context import FetchContext, Over, Settings
 from transport.joiner.link import Garbled, Lost
-from transport.source.publication import Publication
+from transport.source.publication import Content
 from transport.state.manifest import Manifest
 
 logger = logging.getLogger(__name__)
@@ -218,7 +218,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
                 return
             context.hold(group)
             tag = group.new_tag()
-            what = f"sent?to={group.rank}&tag={tag}&group={quote(group.name, safe='')}"
+            what = context.route("sent", f"to={group.rank}&tag={tag}&group={quote(group.name, safe='')}")
             try:
                 reply = ask(link, context.version, what, {"If-Match": f'"{manifest.etag}"'})
                 answer = checked_body(link, reply, SMALL_BODY)
@@ -241,7 +241,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
             context.let_go(group)
             context.drop_link(link)
 
-    def _send(self, publication: Publication, name: str, to: int, tag: int) -> int | None:
+    def _send(self, publication: Content, name: str, to: int, tag: int) -> int | None:
         """Start a background thread that sends the whole state to rank `to` of the process group.
 
         Return this process's rank, so that the receiver knows whom to receive from. Return None if the group
@@ -260,7 +260,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         memory = lasting.enter_context(source.reading(group.cut))
 
         def work() -> None:
-            parts = (_gather(memory.views(*each)) for each in messages(publication.manifest))
+            parts = (_gather(publication.views(memory, *each)) for each in messages(publication.manifest))
             with lasting:
                 try:
                     for number, tensors in ((tag + 1, parts), (tag, iter([_seal()]))):

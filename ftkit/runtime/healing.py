@@ -20,7 +20,7 @@ from functools import partial
 from ftkit.config import Settings
 from ftkit.core.drift import digest_of
 from ftkit.core.heal_plan import Plan
-from ftkit.core.model import FRESH, Record, Version
+from ftkit.core.model import Record, Version
 from ftkit.core.rank import Rank
 from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch
 from ftkit.runtime.connections import Connections, first_line
@@ -359,7 +359,7 @@ class Healer:
         sources = _largest_alike(plan.sources, records, own)
         healing = [records[r].transports[self._group_rank] for r in plan.healing if records[r].cut == own]
         told: deque[Progress] = deque(maxlen=1)
-        fresh, transport = rank.version == FRESH, self._transport
+        transport = self._transport
         rank.begin_heal()
         if records[sources[0]].cut == own:
             fetch = partial(
@@ -371,9 +371,7 @@ class Healer:
                 joiners=healing if len(healing) > 1 else (),
             )
             try:
-                # Reuse what a failed heal has received and, in local training, the tensors that are not
-                # trained.
-                state = fetch(into, reuse=not fresh or self._state.beside_training)
+                state = fetch(into, reuse=True)
             except StateMismatch as error:
                 logger.info("receiving into new tensors, which `load_state_dict` may take: %s", error)
                 state = fetch(None)

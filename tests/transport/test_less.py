@@ -64,7 +64,7 @@ def with_changes(state: dict[str, torch.Tensor], *changed: int) -> dict[str, tor
     return {name: tensor + (int(name[1:]) in changed) for name, tensor in state.items()}
 
 
-@pytest.mark.parametrize("count", [8, 40], ids=["small", "sampled"])
+@pytest.mark.parametrize("count", [8, 40])
 def test_only_chunks_that_differ_are_fetched(
     make_transport: Make, make_proxy: Callable[..., Any], count: int
 ) -> None:
@@ -144,7 +144,7 @@ def test_a_source_that_vanishes_while_chunks_are_compared_is_an_error_at_once(
         make_transport(stall_s=0.3).fetch([proxy.address], "v", into, deadline_s=30, reuse=True)
 
 
-def test_a_fetch_that_reuses_chunks_gets_the_rest_without_the_process_group() -> None:
+def test_a_process_group_carries_only_the_tensors_that_differ() -> None:
     state = new_state()
     into = with_changes(state, 1, 6)
     groups = make_groups(3)
@@ -153,9 +153,5 @@ def test_a_fetch_that_reuses_chunks_gets_the_rest_without_the_process_group() ->
         for source in (first, second):
             source.publish("v", state)
         joiner.fetch([first.address, second.address], "v", into, deadline_s=30, reuse=True)
-        new = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
-        assert all(torch.equal(into[name], state[name]) for name in state)
-        assert sum(group.bytes_sent for group in groups) == 0
-        joiner.fetch([first.address, second.address], "v", new, deadline_s=30, reuse=True)
-    assert all(torch.equal(new[name], state[name]) for name in state)
-    assert sum(group.bytes_sent for group in groups) > 8 * MB
+    assert all(torch.equal(into[name], state[name]) for name in state)
+    assert 2 * MB <= sum(group.bytes_sent for group in groups) < 2 * MB + KB

@@ -75,7 +75,7 @@ class Auditor:
     def _get(self, link: Link, source: Source, ledger: Ledger, first: int, last: int) -> None:
         try:
             selection = self.context.selection
-            query = f"hashes?first={first}&last={last}"
+            query = self.context.route("hashes", f"first={first}&last={last}")
             if selection is not None:
                 query = f"rows?at={selection.spec(*ledger.bounds(first))}&digest=1"
             digests = ask_checksums(link, self.context.version, query, last - first)

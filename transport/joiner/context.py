@@ -21,6 +21,7 @@ from transport.joiner.swarm import Peer, Swarm
 from transport.source.publication import Publication
 from transport.state.destination import Destination
 from transport.state.manifest import Manifest, checksum
+from transport.state.pieces import Known, Part
 from transport.threadpool import Task, ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -110,6 +111,8 @@ class Settings:
     The function receives the whole state at once, for example over a process group. It verifies no checksums.
     It is a generator, and yields the size in bytes of each piece that arrives.
     """
+    known: Known | None = None
+    """An optional source of checksums for the destination's tensors, which saves hashing them."""
     report_chunks: bool = False
     """Whether to wake the calling thread after each chunk, so that it can report progress."""
     slow_s: float = 0.5
@@ -147,6 +150,11 @@ class FetchContext:
         get the chunk from here.
         """
         self.manifest: Manifest | None = None
+        """The description of the data to fetch, which is the whole state, `part` or `selection`."""
+        self.etag = ""
+        """The layout hash of the whole state. All sources must have the same."""
+        self.part: Part | None = None
+        """The pieces to fetch, if the destination already holds the others."""
         self.reference: Source | None = None
         """The source that described the state to this process, by sending the manifest.
 
@@ -177,6 +185,8 @@ class FetchContext:
         """The number of bytes that are verified and in the destination, whether received or reused."""
         self.bytes_kept = 0
         """The part of `bytes_done` that was already in the destination before the fetch."""
+        self.bytes_skipped = 0
+        """The number of bytes that were left out of `part`, because the destination already holds them."""
         self.failure: BaseException | None = None
         self.over = False
         self._held: set[Cuttable] = set()
@@ -193,6 +203,12 @@ class FetchContext:
         assert self.ledger is not None
         assert self.destination is not None
         return self.manifest, self.ledger, self.destination
+
+    def route(self, name: str, query: str = "") -> str:
+        """Return the path and query with which to ask a source about the data to fetch."""
+        if self.part is not None:
+            query = f"{query}&part={self.part.choice}".lstrip("&")
+        return f"{name}?{query}" if query else name
 
     def adopt(self, version: str) -> bool:
         """Choose the version to download, if the caller of the fetch did not name one.

@@ -17,9 +17,11 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from itertools import compress
 from typing import Final
 
 import numpy as np
+import torch
 
 from transport.api import Progress
 from transport.errors import (
@@ -36,6 +38,7 @@ from transport.joiner.auditor import Auditor
 from transport.joiner.context import FetchContext, Over, Settings, Source
 from transport.joiner.ledger import Ledger
 from transport.joiner.meter import Meter, summary
+from transport.joiner.present import Comparison
 from transport.joiner.reshard import Selection
 from transport.joiner.reuse import Reuse
 from transport.joiner.swarm import Peer, Swarm, neighbours
@@ -44,6 +47,7 @@ from transport.source.memory import Memory
 from transport.source.publication import Publication
 from transport.state.destination import Destination
 from transport.state.manifest import HASH_BYTES, Manifest
+from transport.state.pieces import Part, Piece, pieces_of
 
 logger = logging.getLogger(__name__)
 
@@ -54,6 +58,15 @@ MIN_SHARE: Final = 2
 Processes that download the same state can pass chunks to each other. For a small state, that is not worth the
 overhead. Each process then downloads everything from the sources.
 """
+MIN_COMPARED: Final = 256 << 10
+"""The size in bytes below which a state is fetched without a comparison, which would take longer."""
+MIN_PRESENT: Final = 0.02
+"""The share of a state that the destination must already hold for that share to be left out.
+
+Joiners can serve each other only if they fetch the same pieces, so a few equal tensors are ignored.
+"""
+
+Memories = Sequence[torch.Tensor | None]
 
 
 class Fetch:
@@ -92,10 +105,43 @@ class Fetch:
         """Fetch the state and return it."""
         try:
             destination = self._make_destination(self.open())
-            self.receive(destination)
+            if not (self._reuse and self._receive_missing(destination)):
+                self.receive(destination)
         finally:
             self.end()
         return destination.result()
+
+    def _receive_missing(self, destination: Destination) -> bool:
+        """Receive only the pieces that the destination lacks. Return False if it holds too few to bother."""
+        manifest = destination.manifest
+        if manifest.size < MIN_COMPARED:
+            return False
+        pieces = pieces_of(manifest)
+        present = self._compare(pieces, destination.memories(new=False))
+        if sum(piece.nbytes for piece in compress(pieces, present)) < MIN_PRESENT * manifest.size:
+            return False
+        part = Part(manifest, pieces, [not flag for flag in present])
+        self._receive_part(part, pieces, present, destination.memories(new=True))
+        destination.accept_all()
+        return True
+
+    def _compare(self, pieces: list[Piece], memories: Memories) -> list[bool]:
+        def check() -> None:
+            with self._context.changed:
+                self._raise_if_hopeless()
+            self._look()
+
+        return Comparison(self._context, pieces, memories, self._context.settings.known, check).run()
+
+    def _receive_part(self, part: Part, pieces: list[Piece], present: list[bool], memories: Memories) -> None:
+        places = []
+        for piece in part.pieces:
+            memory = memories[piece.block]
+            assert memory is not None, "only pieces that have a place are chosen"
+            places.append(memory[piece.low : piece.high])
+        self._context.part = part
+        self._context.bytes_skipped = sum(piece.nbytes for piece in compress(pieces, present))
+        self.receive(Destination.of_blocks(part.manifest, places))
 
     def open(self) -> Manifest:
         """Contact the sources, and wait until one of them has the requested version.
@@ -123,14 +169,12 @@ class Fetch:
             context.ledger = _new_ledger(manifest, 0 if context.swarm is None else context.swarm.first)
             if selection is not None:
                 context.ledger.max_run = 1  # One chunk has as many parts as one request can list.
-        reuse = Reuse(context, self._raise_if_hopeless)
-        some_here = self._reuse and reuse.finds_any()
-        if some_here or not self._receive_whole():
+        if not self._receive_whole():
             if manifest.hashes is None:
                 context.start_thread(Auditor(context).run)
-            if some_here or context.bytes_done:
+            if context.bytes_done:
                 context.bytes_done = 0
-                reuse.run()
+                Reuse(context, self._raise_if_hopeless).run()
             with context.changed:
                 context.begun = True
                 context.changed.notify_all()
@@ -149,7 +193,7 @@ class Fetch:
         context, stream = self._context, self._context.settings.stream
         manifest, _, destination = context.work
         whole = context.selection is None and destination.in_place(0, manifest.size)
-        if stream is None or not whole or context.swarm is not None:
+        if stream is None or not manifest.size or not whole or context.swarm is not None:
             return False
         source = context.reference
         assert source is not None

@@ -79,11 +79,11 @@ class Meter:
             )
         return Progress(
             version=context.version,
-            bytes_done=context.bytes_done,
-            bytes_total=context.manifest.size,
+            bytes_done=context.bytes_done + context.bytes_skipped,
+            bytes_total=context.manifest.size + context.bytes_skipped,
             num_sources=sum(source.dead is None for source in context.sources),
             elapsed_s=now - context.found,
-            bytes_kept=context.bytes_kept,
+            bytes_kept=context.bytes_kept + context.bytes_skipped,
             rate=sum(source.rate for source in sources),
             sources=tuple(sources),
         )

@@ -118,9 +118,9 @@ class Receiver:
                 raise Garbled("the source sent a different number of bytes than requested")
             return
         # A joiner never sends over a process group, so it is not asked to.
-        what = "data" if self.source.peer is None else "data?joiner=1"
+        what = self.context.route("data") if self.source.peer is None else "data?joiner=1"
         headers = {"Range": f"bytes={start}-{end - 1}", "If-Match": f'"{manifest.etag}"'}
-        if manifest.num_chunks <= visits.MAX_LISTED:
+        if self.context.part is None and manifest.num_chunks <= visits.MAX_LISTED:
             headers[visits.HAVE] = visits.dump(ledger.verified)
         _check_range(ask(link, self.context.version, what, headers), start, end)
 

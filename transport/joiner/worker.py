@@ -189,12 +189,12 @@ class Worker:
             manifest = self._parse(checked_body(link, reply, MAX_MANIFEST))
             with context.changed:
                 if context.manifest is None:
-                    context.manifest, context.reference = manifest, source
+                    context.etag, context.manifest, context.reference = manifest.etag, manifest, source
                     context.changed.notify_all()
-            if manifest.etag != context.manifest.etag:
+            if manifest.etag != context.etag:
                 raise OtherLayout("the source's state has a different layout than the other sources' state")
         else:
-            etag = {"If-Match": f'"{context.manifest.etag}"'}
+            etag = {"If-Match": f'"{context.etag}"'}
             ask(link, context.version, f"data?{query}", etag, method="HEAD", wait_s=wait_s)
         with context.changed:
             while not context.begun:

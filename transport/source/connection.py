@@ -19,7 +19,7 @@ from typing import Final
 
 from transport import near, net, wire
 from transport.source.memory import Memory, Withdrawn
-from transport.source.publication import Board, Publication
+from transport.source.publication import Board, Content, Publication
 from transport.source.routes import REASONS, Request, Response, error, parse_request, respond
 from transport.source.visits import FETCH, HAVE
 from transport.state.dense import read_dense
@@ -193,7 +193,7 @@ class Connection:
                 wire.send_all(self.sock, _head(response, response.content_length) + response.body, stall_s)
                 while at < response.end:
                     with content.memory.reading(self.cut) as memory:
-                        n = self._send_some(memory, at, response.end)
+                        n = self._send_some(content, memory, at, response.end)
                     if not n:
                         wire.wait_writable(self.sock, stall_s)
                     at += n
@@ -203,7 +203,7 @@ class Connection:
             finally:
                 self.span = (0, 0)
 
-    def _send_converted(self, response: Response, content: Publication, start: int, end: int) -> None:
+    def _send_converted(self, response: Response, content: Content, start: int, end: int) -> None:
         """Send part of the state as it would appear in a safetensors file.
 
         This method is needed when the file's bytes differ from the bytes in memory, as with tied or
@@ -224,7 +224,7 @@ class Connection:
             for at in range(0, len(view), PIECE):
                 wire.send_all(self.sock, view[at : at + PIECE], stall_s)
 
-    def _hand_over(self, response: Response, request: Request, content: Publication) -> bool:
+    def _hand_over(self, response: Response, request: Request, content: Content) -> bool:
         """Let a client on the same host read the data directly from this process's memory.
 
         Send the memory addresses, and wait until the client reports that it has finished reading. Return
@@ -235,7 +235,7 @@ class Connection:
         if request.headers.get("host", "").rpartition(":")[2] != str(self.sock.getsockname()[1]):
             return False  # The client connected to a different port, so there is a proxy in between.
         with content.memory.reading(self.cut) as memory:
-            place = near.place_of(memory.views(*self.span)) if memory.on_cpu else None
+            place = near.place_of(content.views(memory, *self.span)) if memory.on_cpu else None
             if place is None or response.body:
                 return False
             response.headers[near.MEMORY] = "1"
@@ -245,13 +245,13 @@ class Connection:
                 raise ConnectionAbortedError("the joiner closed the connection")
         return True
 
-    def _send_some(self, memory: Memory, start: int, end: int) -> int:
+    def _send_some(self, content: Content, memory: Memory, start: int, end: int) -> int:
         """Send as much as the client accepts within a few milliseconds, and return the number of bytes."""
         if memory.on_cpu and self._service.tls is None:
-            views = memory.views(start, min(end, start + PIECE))
+            views = content.views(memory, start, min(end, start + PIECE))
             return wire.send_some(self.sock, list(islice(views, wire.IOV)))
         at = start
-        for view in memory.views(start, end):
+        for view in content.views(memory, start, end):
             for low in range(0, len(view), PIECE):
                 wire.send_all(self.sock, view[low : low + PIECE], self._service.limits.stall_s)
                 at += len(view[low : low + PIECE])

@@ -14,7 +14,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache, cached_property
 from typing import Final
 
 import msgspec
@@ -23,6 +24,7 @@ import numpy as np
 from transport.source.memory import Memory, Withdrawn, available_memory, copy_of
 from transport.source.visits import Mask, Visits
 from transport.state.manifest import Manifest, checksum, dump
+from transport.state.pieces import Part, Piece, parse_choice, pieces_of
 
 logger = logging.getLogger(__name__)
 
@@ -39,10 +41,14 @@ connected for this long.
 """
 MARGIN: Final = 1 << 30
 """The number of bytes of host memory to leave free when copying a state for unfinished downloads."""
-Sender = Callable[["Publication", str, int, int], int | None]
+ANSWER_S: Final = 0.25
+"""For how many seconds one request may hash pieces. The client then asks for the remaining checksums."""
+MAX_PARTS: Final = 16
+"""The number of parts of a state whose checksums are remembered."""
+Sender = Callable[["Content", str, int, int], int | None]
 """A function that starts sending a published state over a process group.
 
-The arguments are the `Publication`, the group's name, the receiving rank and the first message tag. The
+The arguments are the data to send, the group's name, the receiving rank and the first message tag. The
 function returns this process's rank in the group, or None if the state cannot be sent.
 """
 
@@ -55,8 +61,15 @@ class Publication:
     """
 
     def __init__(
-        self, manifest: Manifest, memory: Memory, *, whole: bool = True, sender: Sender | None = None
+        self,
+        manifest: Manifest,
+        memory: Memory,
+        *,
+        whole: bool = True,
+        sender: Sender | None = None,
+        known: Callable[[int], Sequence[bytes] | None] = lambda block: None,
     ) -> None:
+        """Prepare to serve `memory`. `known` returns the checksums of a block's pieces, if they are known."""
         self.manifest, self.version = manifest, manifest.version
         self.memory, self.sender = memory, sender
         self.whole = whole
@@ -71,6 +84,53 @@ class Publication:
         self._changed = threading.Condition()
         self._hashes: list[bytes | None] = [None] * manifest.num_chunks
         self._manifests: dict[bool, bytes] = {}
+        self._known = cache(known)
+        self._piece_hashes: dict[Piece, bytes] = {}
+        self._parts: dict[str, tuple[Part, list[bytes | None]]] = {}
+        """The parts that clients have asked for, with the checksums of their chunks."""
+
+    @cached_property
+    def pieces(self) -> list[Piece]:
+        """The units in which a client can compare and fetch the state."""
+        return pieces_of(self.manifest)
+
+    def part(self, choice: str) -> ServedPart:
+        """Return the pieces that a client has chosen. Raise `ValueError` if the choice is malformed."""
+        with self._changed:
+            if choice not in self._parts:
+                if len(self._parts) == MAX_PARTS:
+                    self._parts.clear()
+                part = Part(self.manifest, self.pieces, parse_choice(choice, len(self.pieces)))
+                self._parts[choice] = part, [None] * part.manifest.num_chunks
+            return ServedPart(self, *self._parts[choice])
+
+    def piece_hashes(self, pieces: Iterable[Piece], memory: Memory, *, probes: bool) -> bytes:
+        """Return the concatenated checksums of as many of the pieces as can be hashed in `ANSWER_S`.
+
+        With `probes`, each checksum covers only a few bytes of its piece.
+        """
+        result, until = [], time.monotonic() + ANSWER_S
+        for piece in pieces:
+            known = None if probes else self._known(piece.block)
+            if known:
+                result.append(known[piece.low // self.manifest.chunk])
+                continue
+            result.append(self._piece_hash(piece.probe() if probes else piece, memory))
+            if time.monotonic() > until:
+                break
+        return b"".join(result)
+
+    def _piece_hash(self, piece: Piece, memory: Memory) -> bytes:
+        if piece not in self._piece_hashes:
+            offset = self.manifest.blocks[piece.block].offset
+            if memory.leaving or not self.has(offset + piece.low, offset + piece.high):
+                raise Withdrawn
+            self._piece_hashes[piece] = checksum(memory.views(offset + piece.low, offset + piece.high))
+        return self._piece_hashes[piece]
+
+    def views(self, memory: Memory, start: int, end: int) -> Iterator[memoryview]:
+        """Yield bytes `start` to `end`. The caller must be a registered reader of `memory`."""
+        return memory.views(start, end)
 
     def bounds(self, chunk: int) -> tuple[int, int]:
         """Return the byte range of a chunk."""
@@ -166,15 +226,53 @@ class Publication:
 
     def hashes(self, first: int, last: int, memory: Memory) -> bytes:
         """Return the concatenated checksums of the chunks from `first` up to but not including `last`."""
-        result = []
-        for chunk in range(first, last):
-            digest = self._hashes[chunk]
-            if digest is None:
-                if memory.leaving:
-                    raise Withdrawn
-                digest = self._hashes[chunk] = checksum(memory.views(*self.bounds(chunk)))
-            result.append(digest)
-        return b"".join(result)
+        return _hashes(self, self._hashes, range(first, last), memory)
+
+
+class ServedPart:
+    """The pieces of a publication that a client lacks, served as if they were a state of their own.
+
+    The methods correspond to those of `Publication`. The part reads the publication's memory, and so is
+    withdrawn together with it.
+    """
+
+    def __init__(self, publication: Publication, part: Part, hashes: list[bytes | None]) -> None:
+        self._publication, self._part, self._hashes = publication, part, hashes
+        self.manifest, self.version, self.sender = part.manifest, publication.version, publication.sender
+
+    @property
+    def memory(self) -> Memory:
+        """The memory of the whole state."""
+        return self._publication.memory
+
+    def has(self, start: int, end: int) -> bool:
+        """Return True if a byte range of the part is available."""
+        return self._publication.has(0, self._publication.manifest.size)
+
+    def views(self, memory: Memory, start: int, end: int) -> Iterator[memoryview]:
+        """Yield bytes `start` to `end` of the part."""
+        for span in self._part.spans(start, end):
+            yield from memory.views(*span)
+
+    def hashes(self, first: int, last: int, memory: Memory) -> bytes:
+        """Return the concatenated checksums of the part's chunks from `first` up to `last`."""
+        return _hashes(self, self._hashes, range(first, last), memory)
+
+
+Content = Publication | ServedPart
+
+
+def _hashes(content: Content, remembered: list[bytes | None], chunks: range, memory: Memory) -> bytes:
+    result, size = [], content.manifest.chunk
+    for chunk in chunks:
+        digest = remembered[chunk]
+        if digest is None:
+            if memory.leaving:
+                raise Withdrawn
+            views = content.views(memory, chunk * size, min(content.manifest.size, (chunk + 1) * size))
+            digest = remembered[chunk] = checksum(views)
+        result.append(digest)
+    return b"".join(result)
 
 
 class Board:
@@ -187,6 +285,8 @@ class Board:
         self._changed = threading.Condition()
         self._here: list[Publication] = []
         self._closed = False
+        self.offer: Publication | None = None
+        """The tensors that are served in addition to any published state; see `offer.py`."""
 
     def put(self, publication: Publication) -> None:
         """Make a publication available to clients."""
@@ -202,6 +302,10 @@ class Board:
         If that version is missing, return the state that is currently published. If there is none, wait up to
         `timeout_s` seconds. Return None if nothing is published by then.
         """
+
+        offer = self.offer
+        if offer is not None and version == offer.version:
+            return offer
 
         def find() -> Publication | None:
             there = [p for p in self._here if not p.retired or p.visits.knows(fetch)]

@@ -9,9 +9,12 @@ bytes. All routes are under `/v1/<version>/`, where the version is percent-encod
     data                     the data section as it lies in memory, which is identical at all sources
     rows?at=...              slices of tensors (see `rows.py`), or their checksum with `&digest=1`
     sent?group=g&to=r&tag=t  no data; sends the data section to a rank of a process group (see `pg.py`)
+    pieces?of=c&first=a      the checksums of the chosen pieces from piece a on; see `state/pieces.py`
+    probes?of=c&first=a      the same, but each checksum covers only a few bytes of its piece
     have?known=n             a bitmap of the available chunks, once there are more than n
 
 A joiner answers `have`, and answers `data` for the chunks that it has verified.
+With `?part=c`, the routes `data`, `hashes` and `sent` serve only the chosen pieces, concatenated.
 On any route, `?wait=s` waits up to `s` seconds for a state to be published.
 """
 
@@ -22,16 +25,19 @@ import hmac
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import compress
 from typing import Final
 from urllib.parse import parse_qs, quote, unquote, urlsplit
 
 import xxhash
 
 from transport.source import rows
-from transport.source.publication import Board, Publication
-from transport.source.visits import FETCH
+from transport.source.publication import Board, Content, Publication
+from transport.source.visits import FETCH, HAVE
 from transport.state.dense import dense_size, is_dense
 from transport.state.encoded import file_header
+from transport.state.pieces import parse_choice
 from transport.wire import BadHead, parse_head
 
 MAX_WAIT_S: Final = 30.0
@@ -74,7 +80,7 @@ class Response:
     status: int
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
-    content: Publication | None = None
+    content: Content | None = None
     start: int = 0
     end: int = 0
     close: bool = False
@@ -144,18 +150,29 @@ def respond(request: Request, token: str, board: Board) -> Response:
     if len(parts) != 4 or parts[:2] != ["", "v1"]:
         return error(404, "no such path; try /v1/<version>/manifest")
     version, what = unquote(parts[2]), parts[3]
-    route = _ROUTES.get(what)
-    if route is None:
+    if what not in _ROUTES:
         return error(404, "no such path; try /v1/<version>/manifest")
-    fetch, partial = request.headers.get(FETCH, ""), what in ("have", "data")
-    publication = board.wait(version, _wait_s(request), fetch=fetch, partial=partial)
+    fetch = request.headers.get(FETCH, "")
+    publication = board.wait(version, _wait_s(request), fetch=fetch, partial=what in ("have", "data"))
     if publication is None:
         return error(404, "nothing is published", latest=None)
     if publication.version != version:
         return error(412, "another version is published", latest=publication.version)
+    route = partial(_part, what) if "part" in request.query else _ROUTES[what]
     response = route(request, publication)
     response.asked = publication
     return response
+
+
+def _part(what: str, request: Request, publication: Publication) -> Response:
+    # `Visits` counts the chunks of the whole state. It keeps all of them for a fetch that lists none.
+    if what not in _PART_ROUTES or not request.headers.get(FETCH) or HAVE in request.headers:
+        return error(400, f"a part needs the header {FETCH}, no {HAVE}, and the route data, hashes or sent")
+    try:
+        part = publication.part(request.query["part"])
+    except ValueError as why:
+        return error(400, str(why))
+    return _PART_ROUTES[what](request, part)
 
 
 def _wait_s(request: Request) -> float:
@@ -173,7 +190,7 @@ def _manifest(request: Request, publication: Publication) -> Response:
     return _checked(raw, "application/json")
 
 
-def _hashes(request: Request, publication: Publication) -> Response:
+def _hashes(request: Request, publication: Content) -> Response:
     total = publication.manifest.num_chunks
     try:
         first, last = int(request.query.get("first", "0")), int(request.query.get("last", str(total)))
@@ -186,16 +203,30 @@ def _hashes(request: Request, publication: Publication) -> Response:
     return _checked(raw)
 
 
+def _pieces(request: Request, publication: Publication, *, probes: bool) -> Response:
+    pieces, etag = publication.pieces, publication.manifest.etag
+    if not _lists(request.headers.get("if-match", "*"), etag):
+        return _differs(publication, etag)
+    try:
+        chosen = parse_choice(request.query.get("of", ""), len(pieces))
+        first = max(0, int(request.query.get("first", "0")))
+    except ValueError as why:
+        return error(400, str(why)[:200])
+    with publication.memory.reading(lambda: None) as memory:
+        raw = publication.piece_hashes(compress(pieces[first:], chosen[first:]), memory, probes=probes)
+    return _checked(raw)
+
+
 def _checked(raw: bytes, kind: str = "application/octet-stream") -> Response:
     """Return a response with the checksum of its body in a header."""
     return Response(200, {"Content-Type": kind, CHECKSUM: xxhash.xxh3_128_hexdigest(raw)}, raw)
 
 
-def _data(request: Request, publication: Publication) -> Response:
+def _data(request: Request, publication: Content) -> Response:
     return _ranged(request, publication, publication.manifest.etag)
 
 
-def _sent(request: Request, publication: Publication) -> Response:
+def _sent(request: Request, publication: Content) -> Response:
     """Handle a client's request to get the state over a process group instead of HTTP.
 
     This starts the transfer. The response body is this process's rank in the group. The body is empty if the
@@ -246,24 +277,29 @@ def _have(request: Request, publication: Publication) -> Response:
     return response
 
 
-_ROUTES: Final[dict[str, Callable[[Request, Publication], Response]]] = {
-    "manifest": _manifest,
+_PART_ROUTES: Final[dict[str, Callable[[Request, Content], Response]]] = {
     "hashes": _hashes,
     "data": _data,
-    "rows": _rows,
     "sent": _sent,
+}
+_ROUTES: Final[dict[str, Callable[[Request, Publication], Response]]] = {
+    **_PART_ROUTES,
+    "manifest": _manifest,
+    "pieces": partial(_pieces, probes=False),
+    "probes": partial(_pieces, probes=True),
+    "rows": _rows,
     "state.safetensors": _file,
     "have": _have,
 }
 
 
-def _differs(publication: Publication, etag: str) -> Response:
+def _differs(publication: Content, etag: str) -> Response:
     response = error(412, "the content differs from the one expected", latest=publication.version)
     response.headers["ETag"] = f'"{etag}"'
     return response
 
 
-def _ranged(request: Request, publication: Publication, etag: str, header: bytes = b"") -> Response:
+def _ranged(request: Request, publication: Content, etag: str, header: bytes = b"") -> Response:
     """Respond with the bytes of `header` followed by the state's data.
 
     If the request names a byte range, send only that range of the concatenated bytes. Conditional request

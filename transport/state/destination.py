@@ -12,10 +12,11 @@ in one of three ways:
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import torch
+from msgspec.structs import replace
 
 from transport.errors import MalformedState, StateMismatch
 from transport.state.dtypes import DTYPES
@@ -57,6 +58,8 @@ class _Home:
 
     They are created as views of `memory` once all of its bytes have arrived.
     """
+    is_new: bool = False
+    """Whether `memory` is a new buffer, whose content means nothing yet."""
     view: memoryview | None = field(init=False)
     """A view of `memory` that a socket can write to, or None if `memory` is on a device."""
 
@@ -86,6 +89,25 @@ class Destination:
         for home in self._homes:
             if not home.missing:
                 self._complete(home)
+
+    @classmethod
+    def of_blocks(cls, manifest: Manifest, memories: Sequence[torch.Tensor]) -> Destination:
+        """Return a destination that writes each block into a flat uint8 tensor, and has no result."""
+        self = cls(replace(manifest, blocks=[], tensors=[], tree=None), None)
+        self.manifest = manifest
+        places = zip(manifest.blocks, memories, strict=True)
+        self._homes = [_Home(block, memory, block.nbytes) for block, memory in places]
+        return self
+
+    def memories(self, *, new: bool) -> list[torch.Tensor | None]:
+        """Return the memory of each block. Unless `new` is true, a newly allocated buffer gives None."""
+        return [home.memory if new or not home.is_new else None for home in self._homes]
+
+    @torch.no_grad()
+    def accept_all(self) -> None:
+        """Record that the memory of every block is correct, after the caller has written to it directly."""
+        for home in self._homes:
+            self._complete(home)
 
     def views(self, start: int, end: int) -> list[memoryview]:
         """Return the writable memory for bytes `start` to `end` of the data section, in order."""
@@ -157,12 +179,13 @@ class Destination:
         present = [(i, memory) for i in indices if (memory := targets[i].memory) is not None]
         absent = [i for i in indices if targets[i].memory is None]
         direct = self._direct(block, present)
+        is_new = direct is None
         if direct is None:
             device = torch.device("cpu") if present else device_for(entries[indices[0]], self._device)
             direct = torch.empty(block.nbytes, dtype=torch.uint8, device=device), set()
         memory, in_place = direct
         copies = [(entries[i], tensor) for i, tensor in present if i not in in_place]
-        return _Home(block, memory, block.nbytes, copies, absent)
+        return _Home(block, memory, block.nbytes, copies, absent, is_new)
 
     def _direct(
         self, block: Block, present: list[tuple[int, torch.Tensor]]

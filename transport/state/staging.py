@@ -56,6 +56,11 @@ def read_device(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryvie
         yield memory_view(buffer[: len(piece)].copy_(piece))
 
 
+def read_memory(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryview]:
+    """Yield bytes `low` to `high` of a tensor on any device. Only device memory is copied."""
+    return read_device(memory, low, high) if on_device(memory) else iter([memory_view(memory)[low:high]])
+
+
 class Ring:
     """A thread-safe pool of CPU buffers for data on its way from a socket to a GPU.
 

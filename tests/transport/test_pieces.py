@@ -1,0 +1,167 @@
+"""A joiner receives only the tensors that it lacks, and can copy a source's offer in advance."""
+
+from __future__ import annotations
+
+import threading
+import urllib.error
+import urllib.request
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+from transport import SourceError
+from transport.source import publication
+from transport.state import destination, staging
+from transport.state.manifest import checksum
+
+KB = 1 << 10
+
+
+def noise(nbytes):
+    return torch.randint(0, 256, (nbytes,), dtype=torch.uint8)
+
+
+def adapted():
+    """Return a state in which small trained tensors lie between frozen ones, and a stale copy."""
+    sizes = {"adapter": 20 * KB, "base": 150 * KB, "norm": 2 * KB}
+    state = {f"{layer}.{kind}": noise(size) for layer in range(20) for kind, size in sizes.items()}
+    return state, {name: tensor + ("adapter" in name) for name, tensor in state.items()}
+
+
+@pytest.mark.parametrize("same_host", [False, True])
+def test_only_the_trained_tensors_between_frozen_ones_are_sent(make_transport, assert_same, same_host):
+    state, into = adapted()
+    del state["0.norm"], into["0.norm"]
+    state["new"] = {"moment": noise(KB)}
+    source, seen = make_transport(same_host=same_host), []
+    source.publish("v", state)
+    joiner = make_transport(same_host=same_host)
+    got = joiner.fetch([source.address], "v", into, deadline_s=30, reuse=True, progress=seen.append)
+    assert_same(got, state)
+    assert got["3.base"] is into["3.base"]
+    assert seen[-1].sources[0].bytes_received == 401 * KB == seen[-1].bytes_total - seen[-1].bytes_kept
+
+
+@pytest.mark.parametrize("at", [0, 70 * KB, 150 * KB - 1])
+def test_one_differing_byte_is_found(make_transport, assert_same, monkeypatch, at):
+    monkeypatch.setattr(publication, "ANSWER_S", 0.0)  # each answer has one checksum
+    state = {name: noise(150 * KB) for name in "abc"}
+    into = {name: tensor.clone() for name, tensor in state.items()}
+    into["b"][at] += 1
+    source, seen = make_transport(chunk_bytes=50 * KB), []
+    source.publish("v", state)
+    make_transport().fetch([source.address], "v", into, deadline_s=30, reuse=True, progress=seen.append)
+    assert_same(into, state)
+    assert seen[-1].bytes_kept == 400 * KB
+
+
+def test_tensors_on_a_device_are_compared_too(make_transport, assert_same, monkeypatch):
+    for module in (staging, destination):
+        monkeypatch.setattr(module, "on_device", lambda memory: True)
+    state, into = adapted()
+    source, seen = make_transport(chunk_bytes=64 * KB), []
+    source.publish("v", state)
+    make_transport().fetch([source.address], "v", into, deadline_s=30, reuse=True, progress=seen.append)
+    assert_same(into, state)
+    assert seen[-1].sources[0].bytes_received == 400 * KB
+
+
+def test_another_source_sends_the_checksums_if_the_first_fails(make_transport, make_proxy, assert_same):
+    state, into = adapted()
+    sources = [make_transport(), make_transport()]
+    for source in sources:
+        source.publish("v", state)
+    only_manifest = make_proxy(sources[0].address, lambda _, at, data: None if b"octet" in data else data)
+    addresses, seen = [only_manifest.address, sources[1].address], []
+    make_transport().fetch(addresses, "v", into, deadline_s=30, reuse=True, progress=seen.append)
+    assert_same(into, state)
+    assert seen[-1].bytes_total - seen[-1].bytes_kept == 400 * KB
+
+
+@pytest.mark.parametrize("alike", [True, False], ids=["the same tensors", "different tensors"])
+def test_joiners_that_lack_a_part_can_fetch_together(make_transport, assert_same, alike):
+    state, stale = adapted()
+    intos = [{name: tensor.clone() for name, tensor in stale.items()} for _ in range(2)]
+    intos[1]["7.base"] += not alike
+    source, joiners = make_transport(chunk_bytes=16 * KB), [make_transport(), make_transport()]
+    source.publish("v", state)
+    options = {"deadline_s": 30, "reuse": True, "joiners": [joiner.address for joiner in joiners]}
+    threads = [
+        threading.Thread(target=joiner.fetch, args=([source.address], "v", into), kwargs=options)
+        for joiner, into in zip(joiners, intos, strict=True)
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    for into in intos:
+        assert_same(into, state)
+
+
+def test_known_checksums_describe_live_tensors_and_are_not_used_for_a_snapshot(make_transport, assert_same):
+    state, into = adapted()
+    original = {name: tensor.clone() for name, tensor in state.items()}
+    source = make_transport()
+    source.known = lambda memory, chunk: [checksum([memory.numpy().data])]
+    source.publish("v", state, snapshot=True)
+    state["3.base"][0] += 1
+    into["3.base"][0] += 1
+    make_transport().fetch([source.address], "v", into, deadline_s=30, reuse=True)
+    assert_same(into, original)
+
+
+@pytest.mark.parametrize(
+    "route", ["pieces?of=AAAA", "probes?of=!", "pieces?of=gA==&first=x", "data?part=AAAA", "rows?part=gA=="]
+)
+def test_a_malformed_choice_of_pieces_is_refused(make_transport, route):
+    source = make_transport()
+    source.publish("v", noise(KB))
+    headers = {"Authorization": "Bearer secret", "x-fetch": "1"}
+    with pytest.raises(urllib.error.HTTPError) as refusal:
+        urllib.request.urlopen(urllib.request.Request(f"{source.address}/v1/v/{route}", headers=headers))
+    with refusal.value:
+        assert refusal.value.code == 400
+
+
+@dataclass
+class Offered:
+    tensor: torch.Tensor
+
+    @property
+    def nbytes(self):
+        return self.tensor.nbytes
+
+    def read(self, low, high):
+        yield self.tensor[low:high].clone().numpy().data
+
+    def checksums(self, chunk):
+        return None
+
+
+def test_an_offer_is_copied_into_the_tensors_of_the_same_name_and_size(make_transport):
+    offered = {name: noise(100 * KB) for name in ("equal", "stale", "longer", "absent")}
+    into = {"equal": offered["equal"].clone(), "stale": noise(100 * KB), "longer": noise(101 * KB)}
+    longer, source, joiner = into["longer"].clone(), make_transport(), make_transport()
+    assert joiner.fetch_offer(source.address, into, deadline_s=30)[1] == []
+    source.offer({name: Offered(tensor) for name, tensor in offered.items()})
+    source.publish("v", {})
+    source.withdraw()
+    writes, seen = [], []
+    options = {"deadline_s": 30, "before_write": lambda: writes.append(1), "progress": seen.append}
+    name, copied = joiner.fetch_offer(source.address, into, **options)
+    assert (copied, writes) == (["equal", "stale"], [1])
+    assert torch.equal(into["stale"], offered["stale"])
+    assert torch.equal(into["longer"], longer)
+    assert (seen[-1].bytes_total, seen[-1].bytes_kept) == (200 * KB, 100 * KB)
+    assert joiner.fetch_offer(source.address, into, **options) == (name, copied)
+    assert joiner.fetch_offer(source.address, into, unless=name, **options) == (name, [])
+    assert writes == [1]
+
+
+def test_a_silent_source_ends_the_copy_of_an_offer_before_the_deadline(make_transport, make_proxy):
+    source = make_transport()
+    source.offer({"a": Offered(noise(1000 * KB))})
+    proxy = make_proxy(source.address, lambda proxy, at, data: data if at < 100 * KB else b"")
+    with pytest.raises(SourceError, match="silent"):
+        make_transport(stall_s=0.2).fetch_offer(proxy.address, {"a": noise(1000 * KB)}, deadline_s=600)

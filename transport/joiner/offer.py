@@ -1,0 +1,64 @@
+"""Copy the tensors that a source offers while it keeps using them (see `source/offer.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import torch
+
+from transport.api import Progress
+from transport.errors import SourceError
+from transport.joiner.context import Settings
+from transport.joiner.fetch import Fetch
+from transport.source.offer import OFFER
+from transport.state.pieces import Part, pieces_of
+
+
+class OfferFetch(Fetch):
+    """One copy of a source's offer. `HTTPTransport.fetch_offer` describes the arguments."""
+
+    def __init__(
+        self,
+        source: str,
+        into: Mapping[str, torch.Tensor],
+        settings: Settings,
+        *,
+        deadline_s: float,
+        progress: Callable[[Progress], None] | None,
+        before_write: Callable[[], None],
+        unless: str,
+    ) -> None:
+        super().__init__([source], OFFER, None, settings, deadline_s=deadline_s, progress=progress)
+        self._into, self._before_write, self._unless = into, before_write, unless
+
+    def run(self) -> tuple[str, list[str]]:
+        """Copy the offer, and return its id and the names of the tensors that now equal the source's."""
+        try:
+            manifest = self.open()
+            memories: list[torch.Tensor | None] = [None] * len(manifest.blocks)
+            names = []
+            for entry in manifest.tensors if manifest.etag != self._unless else ():
+                memory = self._into.get(entry.name)
+                if memory is not None and memory.numel() == manifest.blocks[entry.block].nbytes:
+                    memories[entry.block] = memory
+                    names.append(entry.name)
+            if names:
+                pieces = pieces_of(manifest)
+                present = self._compare(pieces, memories)
+                wanted = [
+                    memories[piece.block] is not None and not is_present
+                    for piece, is_present in zip(pieces, present, strict=True)
+                ]
+                if any(wanted):
+                    self._before_write()
+                self._receive_part(Part(manifest, pieces, wanted), pieces, present, memories)
+        finally:
+            self.end()
+        return manifest.etag, names
+
+    def _raise_if_hopeless(self) -> None:
+        """Also give up on a source that is silent, because no caller depends on an offer."""
+        super()._raise_if_hopeless()
+        (source,) = self.sources
+        if source.total_stalls:
+            raise SourceError(f"{source.address} {source.last}", {source.address: source.report})

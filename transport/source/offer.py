@@ -1,0 +1,55 @@
+"""Serve tensors that the owner keeps using, so that a joiner can copy them ahead of a real transfer.
+
+Such a set of tensors is called an offer. Unlike a published state, an offer promises nothing: its tensors may
+change or disappear at any time. A joiner must therefore fetch a published state afterwards, which compares
+checksums and replaces whatever is out of date.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Final, Protocol
+
+import msgspec
+
+from transport.source.memory import Memory
+from transport.source.publication import Publication
+from transport.state.manifest import Block, TensorEntry, describe, find
+
+OFFER: Final = "~ahead"
+"""The version under which every transport serves its offer."""
+
+
+class Offered(Protocol):
+    """The memory of one offered tensor. The server's threads call these methods."""
+
+    @property
+    def nbytes(self) -> int:
+        """Return the size in bytes."""
+
+    def read(self, low: int, high: int) -> Iterator[memoryview]:
+        """Yield copies of bytes `low` to `high`. Raise `OSError` if the tensor no longer exists."""
+
+    def checksums(self, chunk: int) -> Sequence[bytes] | None:
+        """Return the checksums of the tensor's pieces if they are known; see `Known`."""
+
+
+def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
+    """Describe an offer as a dict of flat uint8 tensors. Every call gives a different `etag`."""
+    offered = list(tensors.values())
+    sizes = [tensor.nbytes for tensor in offered]
+    blocks = list(map(Block, accumulate(sizes, initial=0), sizes))
+    entries = [TensorEntry(name, "uint8", (sizes[i],), None, i) for i, name in enumerate(tensors)]
+    manifest = describe(OFFER, chunk, blocks, entries, {name: ["T", i] for i, name in enumerate(tensors)})
+
+    def views(start: int, end: int) -> Iterator[memoryview]:
+        for number, low, high in find(blocks, start, end):
+            yield from offered[number].read(low, high)
+
+    return Publication(
+        msgspec.structs.replace(manifest, etag=secrets.token_hex(16)),
+        Memory(views, on_cpu=False),  # each view is a temporary copy, like that of a GPU tensor
+        known=lambda block: offered[block].checksums(chunk),
+    )
