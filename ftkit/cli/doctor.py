@@ -3,8 +3,8 @@
 If no etcd is specified and none runs at the default address, the command tests the etcd that `ftkit launch`
 would start.
 
-Run the command on the machine, and with the environment, that a replica group will use. The exit code is 1 if
-a check fails. Warnings do not count as failures.
+Run the command on the machine, and with the environment, that a replica group will use. The exit code is 2 if
+a setting is invalid, and 1 if another check fails. Warnings do not count as failures.
 """
 
 from __future__ import annotations
@@ -53,6 +53,8 @@ def run(args: argparse.Namespace) -> int:
         print(msgspec.json.encode({"findings": findings, "counts": counts}).decode())
     else:
         print(f"{counts['ok']} ok, {count(counts['warn'], 'warning')}, {count(counts['fail'], 'failure')}")
+    if any(f.check == "settings" and f.status == "fail" for f in findings):
+        return 2
     return 1 if counts["fail"] else 0
 
 

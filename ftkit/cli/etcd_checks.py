@@ -11,7 +11,9 @@ import tempfile
 import time
 import uuid
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from email.utils import parsedate_to_datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -21,6 +23,8 @@ from ftkit.cli.connect import open_etcd
 from ftkit.config import Settings
 from ftkit.dashboard.text import count
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError
+from ftkit.etcd.settings import etcd_settings
+from ftkit.etcd.tls import https_context
 
 if TYPE_CHECKING:
     from ftkit.etcd.client import Etcd, EtcdStatus
@@ -29,9 +33,10 @@ PROBE_S = 3.0
 SLOW_S = 0.1
 """The latency, in seconds, above which etcd counts as slow.
 
-If a slow etcd is under load, a lease of a few seconds may expire before it is renewed.
+Each membership change takes several round trips to etcd.
 """
 MOST_OFFSET_S = 2.5
+_LEARNER = "this server is a learner, so ftkit uses the other endpoints"
 
 
 def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding]:
@@ -44,13 +49,13 @@ def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding
             "" if settings.embedded else f"no etcd is specified, and none runs at {settings.etcd[0]}; "
         )
         return
-    good = []
-    for endpoint in settings.etcd:
-        finding = reachable(settings, endpoint)
-        yield finding
-        if finding.status != "fail":
-            good.append(endpoint)
+    with ThreadPoolExecutor() as pool:
+        found = dict(zip(settings.etcd, pool.map(partial(reachable, settings), settings.etcd), strict=True))
+    yield from found.values()
+    good = [endpoint for endpoint, f in found.items() if f.status != "fail" and f.text != _LEARNER]
     if not good:
+        if any(finding.text == _LEARNER for finding in found.values()):
+            yield fail("etcd cluster", "no endpoint serves clients", "list the cluster's voting members")
         return
     # If one server is down, check the cluster through the remaining servers.
     settings = settings.replace(etcd=tuple(good))
@@ -99,6 +104,8 @@ def reachable(settings: Settings, endpoint: str) -> Finding:
         except EtcdAuthError as error:
             return _refused(name, settings, endpoint, str(error))
         except EtcdUnavailable as error:
+            if "is a learner" in str(error):
+                return warn(name, _LEARNER, "run `etcdctl member promote` when it has caught up")
             return diagnose(name, settings, endpoint, str(error))
         except EtcdError as error:
             return fail(name, str(error), "look at the log of this etcd server")
@@ -107,7 +114,8 @@ def reachable(settings: Settings, endpoint: str) -> Finding:
     median_s = statistics.median(times[1:])  # The first request includes the connection setup.
     text = f"answers in {median_s * 1000:.1f} ms"
     if median_s > SLOW_S:
-        return warn(name, text, "etcd is slow: move it closer or to a faster disk, or raise --lease-ttl")
+        advice = "membership changes will be slow: move etcd closer or to a faster disk"
+        return warn(name, text, f"{advice}; above 500 ms, also raise --lease-ttl")
     return ok(name, text)
 
 
@@ -168,7 +176,7 @@ def _tls_trouble(connection: socket.socket, host: str, settings: Settings) -> tu
     plain = ("this server does not speak TLS, but the URL says https", "write http:// instead of https://")
     greeted = False
     try:
-        with _context(settings).wrap_socket(connection, server_hostname=host) as secured:
+        with https_context(etcd_settings(settings)).wrap_socket(connection, server_hostname=host) as secured:
             greeted = True
             # With TLS 1.3, a missing client certificate is reported only on the first read.
             secured.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
@@ -196,13 +204,6 @@ def _tls_trouble(connection: socket.socket, host: str, settings: Settings) -> tu
         )
 
 
-def _context(settings: Settings) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=settings.etcd_ca_cert)
-    if settings.etcd_cert is not None:
-        context.load_cert_chain(settings.etcd_cert, settings.etcd_key)
-    return context
-
-
 def _is_own(etcd: Etcd) -> bool:
     """Return True if this is an embedded etcd that ftkit started for a single machine."""
     from ftkit.etcd.embedded import EMBEDDED_NAME
@@ -224,8 +225,8 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
         yield warn("etcd version", "no server reports its version", "a proxy may be blocking status requests")
         return
     for version in sorted({s.version for s in servers}):
-        yield judge_version(version, own=own)
-    if len({s.cluster_id for s in servers}) > 1:
+        yield judge_version(version, own=own) if version else _needs_root("version")
+    if len({s.cluster_id for s in servers} - {0}) > 1:
         names = ", ".join(s.endpoint for s in servers)
         yield fail(
             "etcd cluster",
@@ -246,10 +247,17 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
         yield fail(
             "etcd space", f"alarm: {', '.join(alarms)}", "see etcdctl alarm list, and etcd's documentation"
         )
+    elif not any(s.version for s in servers):
+        yield _needs_root("space")
     elif space.is_low:
         yield warn("etcd space", text, REMEDY)
     else:
         yield ok("etcd space", f"{text}, no alarms")
+
+
+def _needs_root(what: str) -> Finding:
+    text = "not checked: the server reports its status only to root, and does not serve /metrics on this port"
+    return warn(f"etcd {what}", text, "run `ftkit doctor` once as etcd's root user")
 
 
 def judge_version(version: str, *, own: bool = False) -> Finding:
@@ -278,8 +286,8 @@ def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
     """Write a key under a lease, as members do, and check the shortest lease that etcd grants."""
     lease = 0
     try:
-        lease = etcd.grant(1)
-        shortest = etcd.keep_alive(lease)
+        shortest = etcd.shortest_lease()
+        lease = etcd.grant(60)
         etcd.put(f"{settings.prefix}written/{uuid.uuid4().hex}", b"{}", lease)
     except EtcdError as error:
         grant = f"etcdctl role grant-permission <role> --prefix=true readwrite {settings.prefix}"
@@ -320,7 +328,9 @@ def _clock(settings: Settings, endpoint: str) -> Iterator[Finding]:
     """Compare the local clock with the etcd server's HTTP Date header, which has one-second resolution."""
     url = urlsplit(endpoint)
     connection = (
-        http.client.HTTPSConnection(url.netloc, timeout=PROBE_S, context=_context(settings))
+        http.client.HTTPSConnection(
+            url.netloc, timeout=PROBE_S, context=https_context(etcd_settings(settings))
+        )
         if url.scheme == "https"
         else http.client.HTTPConnection(url.netloc, timeout=PROBE_S)
     )

@@ -1,14 +1,13 @@
 """Send requests to etcd: choose the server, retry with backoff, authenticate, and translate gRPC errors.
 
-This module wraps the client of the `etcd3` package and does not interpret the requests. Only this module,
-`client.py` and `watch.py` use etcd3 or grpc.
+This module wraps the client of the `etcd3` package and does not interpret the requests. No module outside
+this package uses etcd3 or grpc.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-import ssl
 import threading
 import time
 from collections.abc import Callable
@@ -19,7 +18,9 @@ import tenacity
 from ftkit.config.values import USUAL_PLACE
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable
 from ftkit.etcd.compat import load_etcd3
+from ftkit.etcd.dial import CONNECT_S, Dialer
 from ftkit.etcd.settings import EtcdSettings
+from ftkit.etcd.tls import read_pem, system_ca
 
 etcd3 = load_etcd3()
 rpc = etcd3.etcdrpc
@@ -29,7 +30,7 @@ import grpc as grpc  # noqa: E402 - only after etcd3, whose import may have to b
 logger = logging.getLogger(__name__)
 
 _OPTIONS: list[tuple[str, int]] = [
-    ("grpc.min_reconnect_backoff_ms", 500),  # this is also the time limit of the handshake
+    ("grpc.min_reconnect_backoff_ms", int(CONNECT_S * 1000)),  # despite its name, the limit of the handshake
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.keepalive_time_ms", 6000),  # etcd rejects pings that are less than 5 s apart
@@ -45,7 +46,20 @@ _OPTIONS: list[tuple[str, int]] = [
 _ATTEMPT_S = 1.5
 """The number of seconds to wait for an etcd server's response before trying the next server.
 
-The limit applies only if several servers are configured.
+The limit applies only if several servers are configured. On a slow network it grows to twice the time that
+connecting took, because a large response needs several round trips.
+"""
+
+_HAS_LEADER = (("hasleader", "true"),)
+"""The header that makes a server without a leader refuse requests and cancel our watches.
+
+The watches of a server that is partitioned from its cluster would otherwise stay open and report nothing.
+"""
+
+LEARNER = "not supported for learner"
+"""How a server that is still being added to its cluster refuses a request.
+
+The status code is UNAVAILABLE up to etcd 3.5, and FAILED_PRECONDITION from 3.6 on.
 """
 
 _NONE_AT_ALL = (
@@ -98,6 +112,8 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
     """Convert a gRPC error to an ftkit error whose message says what to do."""
     code = error.code()
     text = (error.details() or "").removeprefix("etcdserver: ")
+    if LEARNER in text:
+        return Unsent(f"etcd at {where} is a learner, which serves no clients until it is promoted ({text})")
     if any(phrase in text for phrase in _STALE_TOKEN):
         if "user name is empty" in text:
             return _StaleToken(f"etcd at {where} requires authentication: set FTKIT_ETCD_USER=user:password")
@@ -108,7 +124,9 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
             "(`etcdctl compact <revision>`), defragment it (`etcdctl defrag`), "
             "then clear the alarm (`etcdctl alarm disarm`)"
         )
-    if code in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED):
+    if code in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED) or (
+        text == "auth: permission denied"  # how some maintenance requests are denied, with the code UNKNOWN
+    ):
         return EtcdAuthError(
             f"etcd at {where} denies access ({text}); grant the user readwrite on /ftkit/<job>/"
         )
@@ -132,6 +150,18 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
     return EtcdUnavailable(f"etcd at {where} did not answer ({code.name}: {text})")
 
 
+def _is_unusable(error: grpc.RpcError) -> bool:
+    """Return whether an error shows that the server cannot serve any request at the moment."""
+    return error.code() is grpc.StatusCode.UNAVAILABLE or LEARNER in (error.details() or "")
+
+
+class _Client(etcd3.Etcd3Client):  # type: ignore[name-defined,misc]
+    """The client of etcd3, except that it reads certificate files with `read_pem`."""
+
+    def _get_secure_creds(self, ca_cert: str, key: str | None = None, cert: str | None = None) -> Any:
+        return grpc.ssl_channel_credentials(*(path and read_pem(path) for path in (ca_cert, key, cert)))
+
+
 class Channel:
     """A thread-safe gRPC channel to one etcd server, which switches to the next server after a failure."""
 
@@ -144,24 +174,32 @@ class Channel:
         self._client: Any = None
         self._token = ""
         self._turn = 0
-        """The number of times that the connection was dropped in favor of the next server.
-
-        This number, modulo the number of endpoints, selects the server to use.
-        """
+        """The index of the endpoint that is in use, or that the next connection tries first."""
         self._timeouts = 0
         """The number of consecutive requests that timed out."""
+        self._connect_s = 0.0
+        """How long it took to connect, which is a few round trips."""
         self._closed = False
+        self._dialer = Dialer(
+            self._connect,
+            self._greet,
+            lambda error: _is_unusable(error) or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED,
+        )
+        self._dialing = threading.Lock()
+        self._dial_error: EtcdError | None = None
+        """The error of the last failure to connect, which all threads that waited for it raise."""
 
     @property
     def endpoint(self) -> str:
         """The URL of the server that the next request goes to."""
-        return self.settings.endpoints[self._turn % len(self.settings.endpoints)]
+        return self.settings.endpoints[self._turn]
 
     def close(self) -> None:
         """Close the channel; calls in flight end with an error."""
         with self._lock:
             self._closed = True
             client, self._client = self._client, None
+        self._dialer.close()
         if client is not None:
             client.close()
 
@@ -174,36 +212,52 @@ class Channel:
         *,
         idempotent: bool = True,
         timeout_s: float | None = None,
+        urgent: bool = False,
     ) -> Any:
         """Send one request to etcd, and return the response.
 
         `method` is a function that takes the etcd3 client and returns the gRPC method to call. `idempotent`
         says whether the request is safe to execute twice. Such a request is retried if etcd is unavailable.
         Other requests are retried only if they never reached a server.
+
+        No attempt starts after `timeout_s`. Connecting has its own limit, `CONNECT_S`. If an `urgent` request
+        times out, the connection is replaced even if there is only one address.
         """
-        deadline = time.monotonic() + (self.settings.timeout_s if timeout_s is None else timeout_s)
+        timeout_s = self.settings.timeout_s if timeout_s is None else timeout_s
+        deadline = time.monotonic() + timeout_s
+
+        def once() -> Any:
+            client, metadata = self.client()
+            # A late attempt gets a full time limit. Otherwise a healthy server would be left for being slow.
+            limit_s = self._attempt_s(timeout_s)
+            if not (idempotent and len(self.settings.endpoints) > 1):
+                limit_s = max(limit_s, deadline - time.monotonic())
+            return self._answer(
+                client, lambda: method(client)(request, timeout=limit_s, metadata=metadata), urgent=urgent
+            )
+
+        def is_over(_: object = None) -> bool:
+            return self._closed or time.monotonic() >= deadline
+
         try:  # The first attempt skips tenacity, whose 0.3 ms matter when a death is reported within 10 ms.
-            return self._send(method, request, deadline, idempotent)
+            return self._send(once)
         except EtcdUnavailable as error:
-            if self._closed or not (idempotent or isinstance(error, Unsent)):
+            if is_over() or not (idempotent or isinstance(error, Unsent)):
                 raise
         return tenacity.Retrying(
             retry=tenacity.retry_if_exception_type(EtcdUnavailable if idempotent else Unsent),
             wait=tenacity.wait_random_exponential(multiplier=0.02, max=0.5),
-            stop=lambda _: self._closed or time.monotonic() >= deadline,
+            stop=is_over,
             reraise=True,
-        )(self._send, method, request, deadline, idempotent)
+        )(self._send, once)
 
-    def _send(self, method: Callable[[Any], Any], request: Any, deadline: float, idempotent: bool) -> Any:
-        """Send one request to whichever server the channel is connected to."""
+    def _attempt_s(self, timeout_s: float) -> float:
+        """Return the time limit of one attempt, which always allows for a round trip."""
+        round_trip_s = min(_ATTEMPT_S, self._connect_s / 2)
+        return max(round_trip_s, min(timeout_s, max(_ATTEMPT_S, 2 * self._connect_s)))
 
-        def once() -> Any:
-            client, metadata = self.client()
-            left = max(0.05, deadline - time.monotonic())
-            if idempotent and len(self.settings.endpoints) > 1:
-                left = min(left, _ATTEMPT_S)
-            return self._answer(client, lambda: method(client)(request, timeout=left, metadata=metadata))
-
+    def _send(self, once: Callable[[], Any]) -> Any:
+        """Make one attempt at a request, and repeat it if the login token has to be renewed."""
         try:
             response = once()
         except _StaleToken:  # etcd has not executed the request, so even a transaction can be sent again.
@@ -213,11 +267,11 @@ class Channel:
         self.answered()
         return response
 
-    def _answer(self, client: Any, call: Callable[[], Any]) -> Any:
+    def _answer(self, client: Any, call: Callable[[], Any], *, urgent: bool = False) -> Any:
         try:
             return call()
         except grpc.RpcError as raw:
-            raise self.failed(client, raw) from None
+            raise self.failed(client, raw, urgent=urgent) from None
         except ValueError:  # gRPC raises this when another thread has closed the channel
             raise Unsent(f"the connection to etcd at {self.where} was replaced") from None
 
@@ -226,20 +280,19 @@ class Channel:
         self.heard = time.monotonic()
         self._timeouts = 0
 
-    def failed(self, client: Any, raw: grpc.RpcError) -> EtcdError:
+    def failed(self, client: Any, raw: grpc.RpcError, *, urgent: bool = False) -> EtcdError:
         """Handle a failed gRPC call, and return the ftkit exception that the caller should raise.
 
         If the server does not respond, the connection is closed. The next request then goes to the next
         server.
         """
         error = translate(raw, self.where)
-        if isinstance(error, Unsent) and self.where == USUAL_PLACE and not self.heard:
-            error = Unsent(f"{error}; {_NONE_AT_ALL}")
-        self._timeouts += raw.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        patience = 3 if len(self.settings.endpoints) == 1 else 1  # a single server may just be slow
+        self._timeouts += client is self._client and raw.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        # A single server may just be slow.
+        patience = 3 if len(self.settings.endpoints) == 1 and not urgent else 1
         # A server that has lost its leader also returns UNAVAILABLE. Reconnect even if there is only one
         # address: it may lead to several servers, and only a new channel reads renewed certificates.
-        if self._timeouts >= patience or raw.code() is grpc.StatusCode.UNAVAILABLE:
+        if self._timeouts >= patience or _is_unusable(raw):
             self.replace(client)
         elif isinstance(error, _StaleToken):
             self._token = ""
@@ -253,19 +306,22 @@ class Channel:
 
         The headers include the login token, if there is one. This method connects and logs in if necessary.
         """
-        with self._lock:
-            if self._closed:
-                raise EtcdUnavailable(f"the connection to etcd at {self.where} is closed")
-            if self._client is None:
-                self._client = self._connect()
-                self._token = ""
-            client, token = self._client, self._token
+        while True:
+            with self._lock:
+                if self._closed:
+                    raise EtcdUnavailable(f"the connection to etcd at {self.where} is closed")
+                client, token, known_error = self._client, self._token, self._dial_error
+            if client is not None:
+                break
+            with self._dialing:
+                if self._client is None and self._dial_error is known_error:
+                    self._dial()
+                error = self._dial_error
+                if self._client is None and error is not None and error is not known_error:
+                    raise type(error)(str(error))
         if self.settings.user and not token:
             token = self._authenticate(client)
-        # With `hasleader`, a server that is partitioned from its cluster cancels our watches. They would
-        # otherwise stay open and report nothing.
-        metadata: tuple[tuple[str, str], ...] = (("hasleader", "true"),)
-        return client, (metadata if token in ("", _NO_AUTH) else (*metadata, ("token", token)))
+        return client, (_HAS_LEADER if token in ("", _NO_AUTH) else (*_HAS_LEADER, ("token", token)))
 
     def replace(self, client: Any) -> None:
         """Close the channel of `client`, so that the next call uses the next server.
@@ -276,21 +332,56 @@ class Channel:
             if self._client is not client:
                 return
             self._client = None
-            self._turn += 1
+            self._turn = (self._turn + 1) % len(self.settings.endpoints)
             self._timeouts = 0
         logger.info("etcd: reconnecting to %s", self.where)
         client.close()
 
-    def _connect(self) -> Any:
-        """Build the etcd3 client for the current endpoint."""
-        host, _, port = self.endpoint.partition("://")[2].rpartition(":")
+    def _dial(self) -> None:
+        """Connect to the first server that answers, or set `_dial_error`."""
+        endpoints = self.settings.endpoints
+        winner, errors = self._dialer.dial(endpoints[self._turn :] + endpoints[: self._turn])
+        with self._lock:
+            if not self._closed:
+                if winner is None:
+                    self._dial_error = self._why_unreachable(errors)
+                    return
+                self._client, self._turn = winner.client, endpoints.index(winner.endpoint)
+                self._connect_s = time.monotonic() - winner.greeted
+                # If the login was refused, `_authenticate` repeats it and reports why.
+                has_token = self.settings.user and winner.greeting.exception() is None
+                self._token = str(winner.greeting.result().token) if has_token else ""
+                return
+        if winner is not None:
+            winner.client.close()
+
+    def _why_unreachable(self, raw: list[grpc.RpcError]) -> EtcdError:
+        """Return the most useful of the servers' errors, which is one that the user has to correct."""
+        errors = [translate(error, self.where) for error in raw]
+        hint = f"; {_NONE_AT_ALL}" if self.where == USUAL_PLACE and not self.heard else ""
+        return next((e for e in errors if isinstance(e, EtcdAuthError)), Unsent(f"{errors[0]}{hint}"))
+
+    def _greet(self, client: Any) -> Any:
+        """Start the first request on a new connection: the login, or else gRPC's standard health check."""
+        if self.settings.user:
+            ask, request = rpc.AuthStub(client.channel).Authenticate, self._login()
+        else:
+            ask, request = client.channel.unary_unary("/grpc.health.v1.Health/Check"), b""
+        return ask.future(request, timeout=max(CONNECT_S, self.settings.timeout_s), metadata=_HAS_LEADER)
+
+    def _login(self) -> Any:
+        return rpc.AuthenticateRequest(name=self.settings.user, password=self.settings.password)
+
+    def _connect(self, endpoint: str) -> Any:
+        """Build the etcd3 client for an endpoint."""
+        host, _, port = endpoint.partition("://")[2].rpartition(":")
         paths: dict[str, str] = {}
         if self.settings.tls:
-            paths["ca_cert"] = self.settings.ca_cert or _system_ca()
+            paths["ca_cert"] = self.settings.ca_cert or system_ca()
             if self.settings.cert:
                 paths["cert_cert"], paths["cert_key"] = self.settings.cert, self.settings.key
         try:
-            return etcd3.Etcd3Client(host=host, port=int(port), grpc_options=_OPTIONS, **paths)
+            return _Client(host=host, port=int(port), grpc_options=_OPTIONS, **paths)
         except OSError as error:
             # If the certificate has worked before, it is probably being renewed.
             kind = EtcdUnavailable if self.heard else ConfigError
@@ -298,10 +389,9 @@ class Channel:
 
     def _authenticate(self, client: Any) -> str:
         """Fetch a token for user and password."""
-        request = rpc.AuthenticateRequest(name=self.settings.user, password=self.settings.password)
         ask, timeout_s = rpc.AuthStub(client.channel).Authenticate, self.settings.timeout_s
         try:
-            token = str(self._answer(client, lambda: ask(request, timeout=timeout_s)).token)
+            token = str(self._answer(client, lambda: ask(self._login(), timeout=timeout_s)).token)
         except EtcdError as error:
             if "authentication is not enabled" not in str(error):
                 raise
@@ -311,13 +401,3 @@ class Channel:
             if self._client is client:
                 self._token = token
         return token
-
-
-def _system_ca() -> str:
-    """Return the path of the system's certificate authorities."""
-    paths = ssl.get_default_verify_paths()
-    if not paths.cafile:
-        raise ConfigError(
-            "the etcd URL uses https, but the system has no file of CA certificates: set FTKIT_ETCD_CA_CERT"
-        )
-    return paths.cafile

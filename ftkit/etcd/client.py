@@ -9,10 +9,12 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import dataclasses
+import queue
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ftkit.errors import EtcdError, EtcdUnavailable
+from ftkit.errors import EtcdAuthError, EtcdError, EtcdUnavailable
 from ftkit.etcd import metrics
 from ftkit.etcd.channel import Channel, LeaseLost, rpc
 from ftkit.etcd.settings import EtcdSettings as EtcdSettings
@@ -88,6 +90,7 @@ class EtcdStatus:
     quota: int = 0
     """The database size at which the server refuses writes, or 0 if the server does not report it."""
     leader: int = 0
+    """The leader's member id, 0 if there is no leader, or -1 if the server does not say who it is."""
     member_id: int = 0
     cluster_id: int = 0
     revision: int = 0
@@ -218,10 +221,15 @@ class Etcd:
         request = rpc.LeaseGrantRequest(TTL=ttl_s)
         return int(self.channel.call(lambda client: client.leasestub.LeaseGrant, request).ID)
 
+    def shortest_lease(self) -> int:
+        """Return the shortest TTL that etcd grants, in seconds. It depends on etcd's election timeout."""
+        request = rpc.LeaseGrantRequest(TTL=1)
+        return int(self.channel.call(lambda client: client.leasestub.LeaseGrant, request).TTL)
+
     def keep_alive(self, lease: int, *, timeout_s: float | None = None) -> float:
         """Renew a lease and return its remaining seconds, or 0 if it has expired."""
         request = rpc.LeaseKeepAliveRequest(ID=lease)
-        response = self.channel.call(_keep_alive_once, request, timeout_s=timeout_s)
+        response = self.channel.call(_keep_alive_once, request, timeout_s=timeout_s, urgent=True)
         return float(max(0, response.TTL))
 
     def time_to_live(self, lease: int) -> float:
@@ -260,16 +268,20 @@ def _keep_alive_once(client: Any) -> Any:
     """Return a function that renews a lease once.
 
     etcd offers renewal only as a streaming gRPC call. The function opens a stream, sends one request, reads
-    the response and closes the stream.
+    the response and closes the stream. The sending side must stay open until then, because `etcd grpc-proxy`
+    drops the request when that side ends.
     """
 
     def call(request: Any, timeout: float, metadata: Any) -> Any:
-        stream = client.leasestub.LeaseKeepAlive(iter([request]), timeout=timeout, metadata=metadata)
+        requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        requests.put(request)
+        stream = client.leasestub.LeaseKeepAlive(iter(requests.get, None), timeout=timeout, metadata=metadata)
         try:
             for response in stream:
                 return response
         finally:
             stream.cancel()
+            requests.put(None)
         raise EtcdUnavailable("etcd closed the keep-alive stream without a response")
 
     return call
@@ -282,6 +294,8 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
         try:
             answer = channel.call(lambda c: c.maintenancestub.Status, rpc.StatusRequest(), idempotent=False)
         except EtcdError as error:
+            if isinstance(error, EtcdAuthError) and "permission denied" in str(error):
+                return _status_without_root(channel)
             return EtcdStatus(endpoint=endpoint, error=str(error))
         return EtcdStatus(
             endpoint=endpoint,
@@ -296,6 +310,29 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
         )
 
 
+def _status_without_root(channel: Channel) -> EtcdStatus:
+    """Piece together the status of a server that answers status requests only for the root user.
+
+    The version is empty if the server does not serve `/metrics` either.
+    """
+    text = metrics.page(channel.settings, channel.endpoint, "/metrics")
+    member_id = cluster_id = 0
+    with contextlib.suppress(EtcdError):
+        header = channel.call(lambda client: client.clusterstub.MemberList, rpc.MemberListRequest()).header
+        member_id, cluster_id = int(header.member_id), int(header.cluster_id)
+    return EtcdStatus(
+        endpoint=channel.endpoint,
+        version=metrics.label(text, "etcd_server_version"),
+        db_size=metrics.number(text, metrics.SIZE),
+        quota=metrics.number(text, metrics.QUOTA),
+        # A server without a leader would have refused the connection.
+        leader=member_id if member_id and metrics.number(text, "etcd_server_is_leader") else -1,
+        member_id=member_id,
+        cluster_id=cluster_id,
+        alarms=_alarms(channel),
+    )
+
+
 def _alarms(channel: Channel) -> tuple[str, ...]:
     """Return the active alarms of the etcd cluster, as texts such as `NOSPACE on <member>`.
 
@@ -303,7 +340,9 @@ def _alarms(channel: Channel) -> tuple[str, ...]:
     """
     request = rpc.AlarmRequest(action=rpc.AlarmRequest.GET, memberID=0, alarm=rpc.NONE)
     try:
-        answer = channel.call(lambda c: c.maintenancestub.Alarm, request, idempotent=False, timeout_s=1.0)
+        answer = channel.call(lambda c: c.maintenancestub.Alarm, request, idempotent=False)
+    except EtcdAuthError:
+        return tuple(re.findall(r"ALARM (\w+)", metrics.page(channel.settings, channel.endpoint, "/health")))
     except EtcdError:
         return ()
     return tuple(f"{rpc.AlarmType.Name(a.alarm)} on {a.memberID:x}" for a in answer.alarms)

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 
 from ftkit.errors import EtcdError
@@ -43,7 +44,9 @@ class LeaseKeeper:
         """
         self._etcd = etcd
         self._ttl_s = ttl_s
-        self._period_s = min(period_s, ttl_s / 3)
+        self._longest_period_s = min(period_s, ttl_s / 3)
+        self._round_trips: deque[float] = deque(maxlen=8)
+        """How long the last renewals took. The shortest time shows the network's latency, not etcd's load."""
         self._on_new = on_new
         self._on_error = on_error
         self._closed = threading.Event()
@@ -66,6 +69,11 @@ class LeaseKeeper:
             with contextlib.suppress(EtcdError):
                 self._etcd.revoke(self.id, timeout_s=2.0)
 
+    @property
+    def _period_s(self) -> float:
+        """The time between renewals, which is shorter on a slow network to leave time for a reconnection."""
+        return self._longest_period_s - 2 * min(self._round_trips, default=0.0)
+
     def _run(self) -> None:
         while not self._closed.is_set():
             began = time.monotonic()
@@ -86,6 +94,7 @@ class LeaseKeeper:
         sent = time.monotonic()
         if self.id and self._etcd.keep_alive(self.id, timeout_s=max(1.0, self._period_s)):
             self.heard = sent
+            self._round_trips.append(time.monotonic() - sent)
             return
         if self._closed.is_set():
             return

@@ -9,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-import ssl
 from urllib.parse import urlsplit
 
 from ftkit.etcd.settings import EtcdSettings
+from ftkit.etcd.tls import https_context
 
 logger = logging.getLogger(__name__)
 
@@ -28,11 +28,8 @@ def page(settings: EtcdSettings, endpoint: str, path: str) -> str:
     address, timeout_s = urlsplit(endpoint).netloc, settings.timeout_s
     try:
         if settings.tls:
-            context = ssl.create_default_context(cafile=settings.ca_cert or None)
-            if settings.cert:
-                context.load_cert_chain(settings.cert, settings.key)
             connection: http.client.HTTPConnection = http.client.HTTPSConnection(
-                address, timeout=timeout_s, context=context
+                address, timeout=timeout_s, context=https_context(settings)
             )
         else:
             connection = http.client.HTTPConnection(address, timeout=timeout_s)

@@ -22,7 +22,7 @@ class EtcdSettings:
     user: str = ""
     password: str = dataclasses.field(default="", repr=False)
     timeout_s: float = 5.0
-    """The total time allowed for one request, including retries."""
+    """The time after which a request is no longer retried."""
 
     @property
     def tls(self) -> bool:

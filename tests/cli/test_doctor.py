@@ -68,7 +68,7 @@ def test_an_outage_of_one_of_two_servers_is_detected(start: Start, etcd_url: str
 
 def test_timeouts_that_clash_are_named(start: Start) -> None:
     run = start("doctor", NO_TORCH, "--takeover-after", 10, "--outage-grace", 20)
-    assert run.wait() == 1
+    assert run.wait() == 2
     assert "outage_grace (20" in run.text
     assert "takeover_after (10" in run.text
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -16,7 +15,7 @@ from ftkit.etcd.client import KV, Delete, Etcd, EtcdSettings, Put, Unchanged, pr
 from ftkit.etcd.embedded import EtcdCluster, EtcdServer
 from ftkit.etcd.ports import free_ports
 from tests.conftest import wait_until
-from tests.etcd.conftest import server_of
+from tests.etcd.conftest import Certificates, server_of
 from tests.timing import limit
 
 
@@ -222,37 +221,6 @@ class TestCredentials:
     def test_credentials_are_ignored_if_authentication_is_disabled(self, etcd_url: str):
         with Etcd(EtcdSettings(endpoints=(etcd_url,), user="u", password="p")) as etcd:
             assert etcd.get("/x") is None
-
-
-class Certificates:
-    """A test CA with a server certificate and a client certificate."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.openssl("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=ca",
-                     "-keyout", "ca.key", "-out", "ca.pem")  # fmt: skip
-        (folder / "ext").write_text("subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n")
-        for name in ("server", "client"):
-            self.openssl("req", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}",
-                         "-keyout", f"{name}.key", "-out", f"{name}.csr")  # fmt: skip
-            self.openssl("x509", "-req", "-in", f"{name}.csr", "-CA", "ca.pem", "-CAkey", "ca.key",
-                         "-CAcreateserial", "-days", "2", "-extfile", "ext",
-                         "-out", f"{name}.pem")  # fmt: skip
-
-    def openssl(self, *arguments: str) -> None:
-        subprocess.run(["openssl", *arguments], cwd=self.folder, check=True, capture_output=True)
-
-    def path(self, name: str) -> str:
-        return str(self.folder / name)
-
-    def of_server(self, *more: str) -> tuple[str, ...]:
-        """Return the arguments that enable TLS in etcd."""
-        return (f"--cert-file={self.path('server.pem')}", f"--key-file={self.path('server.key')}", *more)
-
-
-@pytest.fixture(scope="module")
-def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    return Certificates(tmp_path_factory.mktemp("certificates"))
 
 
 def _works(etcd: Etcd) -> bool:

@@ -1,0 +1,102 @@
+"""Connect to the first of several etcd servers that answers.
+
+One time limit cannot serve both a distant server, whose handshake takes seconds, and a quick change away from
+a server that has vanished. The attempts therefore overlap: each server gets a short head start on the next
+one, and all of them get the whole time limit.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+CONNECT_S = 5.0
+"""The time limit for connecting, which takes up to six round trips with DNS, TLS and a login."""
+HEAD_START_S = 0.5
+_PAUSE_S = 0.2
+"""The seconds until a server that has failed is asked again, while another server has not answered yet."""
+
+
+@dataclasses.dataclass
+class Attempt:
+    """The connection to one server, and the first request on it."""
+
+    endpoint: str
+    client: Any
+    began: float
+    greeting: Any = None
+    """The gRPC future of the request that is in flight or that was answered, or None after a failure."""
+    greeted: float = 0.0
+    """When that request was started."""
+    error: Any = None
+    """The gRPC error of the last failure."""
+    retry_at: float = 0.0
+
+
+class Dialer:
+    """Runs the attempts to connect.
+
+    Args:
+        connect: Returns an etcd3 client for an endpoint, without waiting for the network.
+        greet: Starts the first request on a client, and returns its gRPC future.
+        is_unusable: Returns whether a gRPC error means that another server should be tried.
+    """
+
+    def __init__(
+        self, connect: Callable[[str], Any], greet: Callable[[Any], Any], is_unusable: Callable[[Any], bool]
+    ) -> None:
+        self._connect, self._greet, self._is_unusable = connect, greet, is_unusable
+        self._wake = threading.Event()
+        self._closed = False
+
+    def close(self) -> None:
+        """Make a `dial` that runs in another thread give up."""
+        self._closed = True
+        self._wake.set()
+
+    def dial(self, endpoints: Sequence[str]) -> tuple[Attempt | None, list[Any]]:
+        """Try the servers in order. Return the attempt that succeeded or None, and the others' errors."""
+        attempts: list[Attempt] = []
+        winner = None
+        try:
+            winner = self._race(endpoints, attempts)
+            return winner, [attempt.error for attempt in attempts if attempt.error is not None]
+        finally:
+            for attempt in attempts:
+                if attempt is not winner:
+                    attempt.client.close()
+
+    def _race(self, endpoints: Sequence[str], attempts: list[Attempt]) -> Attempt | None:
+        while True:
+            self._wake.clear()
+            if self._closed:
+                return None
+            now = time.monotonic()
+            for attempt in attempts:
+                if self._has_succeeded(attempt, now):
+                    return attempt
+            if len(attempts) < len(endpoints):
+                if not attempts or attempts[-1].error is not None or now >= attempts[-1].began + HEAD_START_S:
+                    endpoint = endpoints[len(attempts)]
+                    attempts.append(Attempt(endpoint, self._connect(endpoint), now))
+            elif all(attempt.error is not None for attempt in attempts):
+                return None
+            # A server that has failed may only have been in the middle of an election.
+            for attempt in attempts:
+                if attempt.greeting is None and now >= attempt.retry_at:
+                    attempt.greeting, attempt.greeted = self._greet(attempt.client), now
+                    attempt.greeting.add_done_callback(lambda _: self._wake.set())
+            self._wake.wait(_PAUSE_S / 2)
+
+    def _has_succeeded(self, attempt: Attempt, now: float) -> bool:
+        """Return whether the server has given a usable answer, and record the error if it has failed."""
+        if attempt.greeting is None or not attempt.greeting.done():
+            return False
+        error = attempt.greeting.exception()
+        if error is None or not self._is_unusable(error):
+            return True
+        attempt.greeting, attempt.error, attempt.retry_at = None, error, now + _PAUSE_S
+        return False
