@@ -68,6 +68,8 @@ class Checks:
         self.hung_at: dict[str, float] = {}
         self.excluded_after: list[float] = []
         """For each hang, the seconds until the group was excluded."""
+        self.longest_salvage = 0.0
+        """The longest time for which a rank has held an interrupted step open, waiting for a quorum."""
         self.forgiving = False
         """Whether etcd may be wiped, so that an unrelated job may reuse the same quorum ids (I8)."""
 

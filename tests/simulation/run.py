@@ -14,7 +14,7 @@ import msgspec
 from simulation.checks import Checks
 from simulation.faults import HANGS, KINDS, LIVES, Fault, draw, relief, strike
 from simulation.replica import Job, Replica
-from simulation.trainer import COLLECTIVE_S
+from simulation.trainer import COLLECTIVE_S, SALVAGE_S
 from simulation.world import Violation, World, tell
 
 from ftkit.core.machine import Member
@@ -59,7 +59,7 @@ class Schedule:
     num_places: int = 1
     """The number of steps in the script's loop. Each step trains different parameters, as in a GAN."""
     expect: str = ""
-    """The scenario whose stricter checks apply: `outage`, `wipe`, `planned` or `hang`."""
+    """The scenario whose stricter checks apply: `outage`, `wipe`, `planned`, `hang` or `salvage`."""
 
 
 @dataclass
@@ -155,6 +155,8 @@ def _play(job: Job, schedule: Schedule) -> None:
         _nothing_forgotten(job)
     elif schedule.expect == "hang" and max(job.checks.excluded_after, default=0.0) > EXCLUDED_WITHIN_S:
         raise Violation("I6", f"a hung group was excluded only after {max(job.checks.excluded_after):.1f} s")
+    elif schedule.expect == "salvage" and job.checks.longest_salvage > 1.1 * SALVAGE_S:
+        raise Violation("I6", f"a step waited {job.checks.longest_salvage:.1f} s for a new quorum")
     elif schedule.expect == "planned" and job.checks.failures:
         when, name, why = job.checks.failures[0]
         raise Violation("planned", f"at {when:.3f} {name} lost its step: {why}")

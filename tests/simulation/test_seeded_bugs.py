@@ -6,6 +6,7 @@ that plants a bug describes the faulty behaviour.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -214,6 +215,11 @@ def a_rank_goes_on_without_another_one_of_its_group(patch: pytest.MonkeyPatch) -
     patch.setattr(Loop, "apply_group_status", apply)
     # The bug shows when the next quorum forms just as the ranks give up their step, so make that likely.
     patch.setattr(trainer, "SALVAGE_S", 0.02)
+
+
+def a_salvage_has_no_time_limit(patch: pytest.MonkeyPatch) -> None:
+    """A step that has lost its quorum blocks the script until a new quorum forms, however long that takes."""
+    patch.setattr(trainer.Process, "_give_step_up", lambda self: None)
 
 
 def one_rank_of_a_group_saves_its_step(patch: pytest.MonkeyPatch) -> None:
@@ -462,6 +468,9 @@ CLASH = scripted(
 )
 """Etcd loses quorum 1, and a joining replica that never saw it forms another quorum 1."""
 
+NO_QUORUM = scripted(Fault(3.0, "etcd down", 0, 6.0), Fault(3.1, "crash"), num_replicas=3, expect="salvage")
+"""A member dies while etcd is down, so no new quorum can form within the time limit of a salvage."""
+
 HANGS = several(draw_hang)
 LONG_HANGS = several(lambda seed: draw_hang(1080 + seed))
 """Few schedules keep a member waiting often enough to exhaust its retries. Seed 1084 is the first."""
@@ -490,6 +499,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (ranks_of_a_group_commit_one_by_one, "I1", SPLITS),
     (one_rank_of_a_group_saves_its_step, "I6", HEALS),
     (a_step_is_saved_although_somebody_has_to_heal, "I6", ANY),
+    (a_salvage_has_no_time_limit, "I6", NO_QUORUM),
     (half_healed_member_votes, "I5", HEALS),
     (broken_state_is_a_source, "I5", HEALS),
     (the_vote_compares_no_states, "I10", DRIFTS),
@@ -538,3 +548,10 @@ def test_the_check_of_each_invariant_catches_its_bug(
         if outcome.invariant == invariant:
             return
     pytest.fail(f"no violation of {invariant} in {MOST_SEEDS} schedules, only of {sorted(seen_)}")
+
+
+def test_without_the_bug_a_salvage_ends_at_its_time_limit() -> None:
+    """Random schedules do not check this limit, because a suspended rank exceeds it."""
+    for schedule in itertools.islice(NO_QUORUM(), 10):
+        outcome = run(schedule)
+        assert not outcome.invariant, outcome.violation

@@ -477,6 +477,9 @@ class Process:
     # -- into a quorum --------------------------------------------------------------------------------
 
     def _ask(self) -> None:
+        if self.rank.resumes:
+            checks, waited = self.replica.job.checks, self.world.now - (self._salvage_until - SALVAGE_S)
+            checks.longest_salvage = max(checks.longest_salvage, waited)
         quorum, self._mail = self._mail, None
         if quorum is not None and self.rank.offer(quorum):
             self._last, self._asked = quorum, False
