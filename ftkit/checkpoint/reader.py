@@ -52,17 +52,17 @@ class Reader:
     """Reads from one checkpoint. Damaged data raises `CheckpointDamaged`."""
 
     def __init__(self, storage: Storage, manifest: Manifest) -> None:
-        self._storage, self._manifest = storage, manifest
+        self._storage, self.manifest = storage, manifest
         self._checked: set[str] = set()
 
     @cached_property
     def _chunks(self) -> list[dict[str, list[Chunk]]]:
-        return [state.chunks_by_tensor() for state in self._manifest.ranks]
+        return [state.chunks_by_tensor() for state in self.manifest.ranks]
 
     @cached_property
-    def entries(self) -> list[dict[str, TensorEntry]]:
+    def _entries(self) -> list[dict[str, TensorEntry]]:
         """Return each rank's tensors by name."""
-        return [{entry.name: entry for entry in state.tensors} for state in self._manifest.ranks]
+        return [{entry.name: entry for entry in state.tensors} for state in self.manifest.ranks]
 
     def state(self, into: object, rank: int, ranks: int) -> object:
         """Return the state of one rank of a group with `ranks` ranks, reusing the tensors in `into`.
@@ -70,13 +70,13 @@ class Reader:
         Raise `StateMismatch`, before anything is written, if `into` does not fit.
         """
         try:
-            return self._state(into, rank if ranks == len(self._manifest.ranks) else None)
+            return self._state(into, rank if ranks == len(self.manifest.ranks) else None)
         except MalformedState as error:
             raise CheckpointDamaged(f"the manifest is not valid: {error}") from error
 
     def _state(self, into: object, same_rank: int | None) -> object:
         rank = same_rank or 0
-        stored = self._manifest.ranks[rank]
+        stored = self.manifest.ranks[rank]
         targets = self._match(into, rank, is_same_size=same_rank is not None)
         live = (target.memory for target in targets if target.memory is not None)
         device = next((memory.device for memory in live if on_device(memory)), None)
@@ -106,7 +106,7 @@ class Reader:
         return unflatten(stored.tree, results)
 
     def _match(self, into: object, rank: int, *, is_same_size: bool) -> list[Target]:
-        described = self._manifest.ranks[rank].described()
+        described = self.manifest.ranks[rank].described()
         if is_same_size:
             try:
                 return match(described, into)
@@ -114,19 +114,25 @@ class Reader:
                 pass  # The same number of ranks may shard the tensors in another way.
         return match(described, into, boxes=True)
 
-    def whole_tensor(self, rank: int, name: str) -> torch.Tensor:
-        """Return a tensor of a rank's state. A DTensor is assembled from the shards of all ranks."""
-        entry = self.entries[rank][name]
-        tensor = torch.empty(entry.whole_shape, dtype=DTYPES[entry.dtype], device="cpu")
-        self._run(list(self._plan(rank, entry, Box((0,) * tensor.dim(), entry.whole_shape), tensor)))
-        return tensor
+    def fill(self, rank: int, name: str, target: torch.Tensor) -> None:
+        """Read a rank's local tensor into a tensor of the same shape and dtype."""
+        self._run(list(self._plan(rank, self._entries[rank][name], None, target)))
+
+    def elements(self, rank: int, name: str, start: int, count: int) -> torch.Tensor:
+        """Return `count` elements of a rank's local tensor, from position `start` in row-major order."""
+        entry = self._entries[rank][name]
+        is_flat = len(entry.shape) == 1 and entry.dist is None
+        wanted = Box((start,), (count,)) if is_flat else whole_box(entry)
+        tensor = torch.empty(wanted.shape, dtype=DTYPES[entry.dtype], device="cpu")
+        self._run(list(self._plan(rank, entry, wanted if is_flat else None, tensor)))
+        return tensor if is_flat else tensor.view(-1)[start : start + count]
 
     def verify(self) -> None:
         """Read every chunk and compare it with its checksum."""
         self._run(
             [
                 _Read(chunk, entry.dtype)
-                for state, chunks in zip(self._manifest.ranks, self._chunks, strict=True)
+                for state, chunks in zip(self.manifest.ranks, self._chunks, strict=True)
                 for index, entry in enumerate(state.tensors)
                 if entry.block == index
                 for chunk in chunks[entry.name]
@@ -145,8 +151,8 @@ class Reader:
             sources = [(rank, whole_box(entry))]
         else:
             # With pipeline parallelism, only some ranks have the tensor.
-            holders = [r for r, entries in enumerate(self.entries) if entry.name in entries]
-            held = [held_box(self.entries[r][entry.name], entry) for r in holders]
+            holders = [r for r, entries in enumerate(self._entries) if entry.name in entries]
+            held = [held_box(self._entries[r][entry.name], entry) for r in holders]
             parts = cover(wanted, held, holders.index(rank))
             if parts is None:
                 raise StateMismatch(entry.name, "the stored shards do not cover the whole tensor, or overlap")
@@ -173,7 +179,7 @@ class Reader:
         in_parallel(self._request, requests, self._storage.threads)
 
     def _check_header(self, path: str) -> None:
-        shard = self._manifest.shards[path]
+        shard = self.manifest.shards[path]
         header = memoryview(bytearray(shard.header_size))
         self._fill(path, 0, [header])
         if checksum(header) != shard.header_checksum:

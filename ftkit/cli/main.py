@@ -44,6 +44,7 @@ COMMANDS = {
     "stack": "print the Python stacks of a replica group, even a hung one",
     "delete": "delete the etcd keys of a job that is not running",
     "verify": "check from the logs of all trainers that nothing was lost",
+    "checkpoint": "list, verify or export the checkpoints in a directory",
     "chaos": "inject seeded faults (kill, suspend, drain) into a running job",
     "doctor": "check etcd, the settings and this machine",
     "bench": "measure recovery and overhead",

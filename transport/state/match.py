@@ -31,7 +31,7 @@ from transport.state.boxes import Box
 from transport.state.dtypes import NAMES
 from transport.state.manifest import Manifest
 from transport.state.tensors import DistSpec, local_tensor
-from transport.state.tree import LEAF_TAGS, MAX_DEPTH, join_path, numpy_dtype, unflatten
+from transport.state.tree import DICTS, LEAF_TAGS, LISTS, MAX_DEPTH, children, join_path, numpy_dtype
 
 
 @dataclass(slots=True)
@@ -72,13 +72,6 @@ def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
 
 
 _MISSING: Final = object()
-_DICTS: Final = {"d": 1, "od": 2, "dd": 2, "c": 1}
-"""For each kind of dict, the index at which the items start in its JSON encoding.
-
-Such a dict is encoded as a list that begins with a type tag, such as `"d"`. Some kinds have one more field
-before the first key.
-"""
-_LISTS: Final = {"l": 1, "t": 1, "q": 2}
 
 
 def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Target]:
@@ -115,18 +108,18 @@ class _Matcher:
             self._composite(node, value, path, depth)
         elif tag in LEAF_TAGS:
             self._memory(node, value, path)
-        elif isinstance(node, dict) or tag in _DICTS:
-            there = node if tag is None else _items_of(node[_DICTS[tag] :])
+        elif isinstance(node, dict) or tag in DICTS:
+            there = children(node)
             if not isinstance(value, Mapping):
                 self._no_tensor("a dict", value, path)
                 value = {}
             here = {key: item for key, item in value.items() if key in there or isinstance(key, str)}
             self._items(there, here, path, depth)
-        elif tag in _LISTS:
+        elif tag in LISTS:
             if not isinstance(value, (list, tuple, deque)):
                 self._no_tensor("a list", value, path)
                 value = ()
-            self._items(dict(enumerate(node[_LISTS[tag] :])), dict(enumerate(value)), path, depth)
+            self._items(children(node), dict(enumerate(value)), path, depth)
         else:
             self._no_tensor(node, value, path)
 
@@ -232,10 +225,6 @@ class _Matcher:
                         f"{target.dist.mesh_shape}, which cannot be created here; create it before fetching",
                     )
                 target.finish = partial(_distributed, target.dist, like)
-
-
-def _items_of(pairs: list[Any]) -> dict[Any, Any]:
-    return {unflatten(key, ()): item for key, item in zip(pairs[::2], pairs[1::2], strict=True)}
 
 
 def _tensor_paths(value: object, path: str, depth: int = 0) -> Iterator[str]:

@@ -33,6 +33,14 @@ MAX_DEPTH: Final = 128
 INLINE_BYTES: Final = 1024
 """The maximum size of a bytes object that is embedded in the JSON. Larger ones are sent as tensors."""
 
+DICTS: Final = {"d": 1, "od": 2, "dd": 2, "c": 1}
+"""For each kind of dict, the index at which the items start in its JSON encoding.
+
+Such a dict is encoded as a list that begins with a type tag, such as `"d"`. Some kinds have one more field
+before the first key.
+"""
+LISTS: Final = {"l": 1, "t": 1, "q": 2}
+
 _FACTORIES: Final[dict[str, Callable[[], object]]] = {
     f.__name__: f for f in (int, float, str, bool, list, dict, set, tuple, bytes)
 }
@@ -74,6 +82,17 @@ def unflatten(tree: object, leaves: Sequence[object]) -> object:
         raise
     except (TypeError, ValueError, KeyError, IndexError, OverflowError, RuntimeError, struct.error) as error:
         raise MalformedState(f"the encoded structure of the state is malformed: {error}") from error
+
+
+def children(node: Any) -> dict[Any, Any]:
+    """Return the encoded items of an encoded dict or list, by key or index. Other values have no items."""
+    if isinstance(node, dict):
+        return node
+    tag = node[0] if isinstance(node, list) else None
+    if tag in DICTS:
+        pairs = node[DICTS[tag] :]
+        return {unflatten(key, ()): item for key, item in zip(pairs[::2], pairs[1::2], strict=True)}
+    return dict(enumerate(node[LISTS[tag] :])) if tag in LISTS else {}
 
 
 def numpy_dtype(name: object) -> np.dtype[Any]:

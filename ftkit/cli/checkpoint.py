@@ -1,0 +1,140 @@
+"""List, verify or export the checkpoints in a directory.
+
+These commands only read the directory, so they are safe while a job is writing to it. They need no etcd.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ftkit.dashboard.text import plain, table
+from ftkit.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, ConfigError
+
+if TYPE_CHECKING:  # The package imports torch, which `--help` does not need.
+    from ftkit.checkpoint.store import Checkpoint, CheckpointStore
+
+EXAMPLES = """\
+examples:
+  ftkit checkpoint list s3://bucket/run-7                       show the checkpoints, newest first
+  ftkit checkpoint verify s3://bucket/run-7                     read them and compare all checksums
+  ftkit checkpoint export s3://bucket/run-7 model.safetensors   write the newest model as one file
+  ftkit checkpoint export run-7 ema.safetensors --model ema --step 500
+
+exit code: 0 on success, 1 if the store is unreachable, or if `verify` or `export` finds damage or no
+checkpoint.
+"""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the actions of `ftkit checkpoint` and their flags."""
+    actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
+    actions.add_parser("list", help="show the checkpoints, newest first")
+    actions.add_parser("verify", help="read the checkpoints and compare all checksums")
+    export = actions.add_parser("export", help="write the model as one ordinary safetensors file")
+    for action in actions.choices.values():
+        text = "the job's checkpoint_dir, or the folder of one checkpoint in it"
+        action.add_argument("directory", metavar="DIR", help=text)
+        action.add_argument("--step", type=int, metavar="N", help="use only the checkpoint of this step")
+        action.add_argument("--json", action="store_true", help="print JSON, for programs")
+    export.add_argument("output", metavar="FILE", help="the local file to write, such as model.safetensors")
+    export.add_argument("--model", metavar="NAME", help="the model to export, if the state has several")
+    text = "keep `module.` and `_orig_mod.`, which DDP and torch.compile add to the keys"
+    export.add_argument("--keep-prefixes", action="store_true", help=text)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run the chosen action."""
+    from ftkit.checkpoint.manifest import FOLDER
+    from ftkit.checkpoint.store import CheckpointStore
+
+    store = CheckpointStore(args.directory)
+    found = store.checkpoints()
+    parent, slash, name = args.directory.rstrip("/").rpartition("/")
+    if not found and FOLDER.fullmatch(name):
+        store = CheckpointStore(parent + slash or ".")
+        found = [one for one in store.checkpoints() if one.name == name]
+    found = [one for one in found if args.step in (None, one.step)]
+    nothing = f"{store.url} contains no checkpoint" + ("" if args.step is None else f" of step {args.step}")
+    if not found and args.action != "list":
+        raise CheckpointError(nothing)
+    if args.action == "export":
+        return _export(store, found, args)
+    is_verify = args.action == "verify"
+    rows = [_row(one, _verify(store, one) if is_verify else one.problem) for one in found]
+    if args.json:
+        print(json.dumps({"directory": store.url, "checkpoints": rows}))
+    else:
+        print(_as_text(rows, "verified" if is_verify else "complete") if rows else nothing)
+    return int(is_verify and any(row["problem"] for row in rows))
+
+
+def _verify(store: CheckpointStore, checkpoint: Checkpoint) -> str | None:
+    """Return what is wrong with a checkpoint, an empty string if nothing is, or None if it is gone."""
+    try:
+        store.reader(checkpoint).verify()
+    except (CheckpointDamaged, CheckpointTooNew) as error:
+        if all(one.name != checkpoint.name for one in store.checkpoints()):
+            return None  # A running job's retention has deleted it in the meantime.
+        return str(error)
+    return ""
+
+
+def _row(checkpoint: Checkpoint, problem: str | None) -> dict[str, Any]:
+    return {
+        "name": checkpoint.name,
+        "step": checkpoint.step,
+        "time": checkpoint.time or None,
+        "ranks": checkpoint.ranks,
+        "bytes": checkpoint.nbytes,
+        "bytes_written": checkpoint.written,
+        "shards": sorted(checkpoint.manifest.shards) if checkpoint.manifest else [],
+        "problem": problem,
+    }
+
+
+def _as_text(rows: list[dict[str, Any]], good: str) -> str:
+    lines = [["step", "time (UTC)", "ranks", "MiB", "MiB written", "folder", "state"]]
+    for row in rows:
+        when = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(row["time"])) if row["time"] else "-"
+        sizes = (f"{row[key] / 2**20:.1f}" for key in ("bytes", "bytes_written"))
+        state = "deleted" if row["problem"] is None else "unusable" if row["problem"] else good
+        lines.append([str(row["step"]), when, str(row["ranks"]), *sizes, row["name"], state])
+    problems = [plain(f"step {row['step']}: {row['problem']}") for row in rows if row["problem"]]
+    return "\n".join([*table(lines), *problems])
+
+
+def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Namespace) -> int:
+    from ftkit.checkpoint.export import choose_model, export, find_models
+    from transport.errors import TransportError
+
+    output = Path(args.output)
+    if "://" in args.output or output.is_dir() or not output.parent.is_dir():
+        raise ConfigError("the output must be a file in an existing local folder, such as model.safetensors")
+    for checkpoint in found:
+        try:
+            reader = store.reader(checkpoint)
+            models = find_models(reader.manifest)
+            name = choose_model(models, args.model)
+            export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
+        except CheckpointDamaged as error:
+            print(f"ftkit: skipping the damaged checkpoint {checkpoint.name}: {error}", file=sys.stderr)
+            continue
+        except TransportError as error:
+            raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
+        count, left_out = len(models[name].weights), sorted(models[name].others)
+        if left_out:
+            print(
+                f"ftkit: left out {', '.join(left_out)}, because safetensors holds only dense tensors; load "
+                "the file with strict=False",
+                file=sys.stderr,
+            )
+        result = {"file": str(output), "step": checkpoint.step, "model": name, "left_out": left_out}
+        text = f"wrote {count} tensors of {name} at step {checkpoint.step} to {output}"
+        print(json.dumps(result) if args.json else text)
+        return 0
+    raise CheckpointError(f"{store.url} contains no usable checkpoint to export")
