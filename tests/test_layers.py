@@ -47,6 +47,7 @@ NEIGHBOURS = {
     ("ftkit.core", "ftkit.errors"),
     ("ftkit.compat.lab", "ftkit.lab"),
     ("ftkit.keeper", "ftkit.etcd"),
+    ("ftkit.keeper", "ftkit.groups"),
     ("ftkit.data", "ftkit.algorithms"),
     ("ftkit.local", "ftkit.algorithms"),
     ("ftkit.local", "ftkit.data"),

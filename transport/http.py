@@ -122,23 +122,31 @@ class HTTPTransport(DeprecatedHTTPNames):
         """
         self._closed = False
         self._pool = ThreadPool()
-        self._server = Server(
+        self._listen = partial(
+            Server,
             self._board,
             self._token,
-            bind=bind,
-            port=port,
             limits=limits or Limits(),
             tls=server_ssl,
             pool=self._pool,
             same_host=same_host and server_ssl is None,
         )
-        scheme = "http" if server_ssl is None else "https"
-        self._address = f"{scheme}://{_netloc(advertise or bind, self._server.port)}"
+        self._scheme = "http" if server_ssl is None else "https"
+        self._server, self._host = self._listen(bind=bind, port=port), advertise or bind
 
     @property
     def address(self) -> str:
         """The URL at which peers reach this transport as a source."""
-        return self._address
+        return f"{self._scheme}://{_netloc(self._host, self._server.port)}"
+
+    def move(self, bind: str, advertise: str | None = None) -> None:
+        """Listen on another address of this host, and close the connections to the old address.
+
+        The transport picks a free port, so read `address` again afterwards.
+        """
+        self._check_open()
+        before, self._server, self._host = self._server, self._listen(bind=bind, port=0), advertise or bind
+        before.close()
 
     @property
     def chunk_bytes(self) -> int:
@@ -248,7 +256,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             progress=progress,
             joiners=joiners,
             reuse=reuse,
-            own=self._address,
+            own=self.address,
             serve=self._board.put,
         )
         if joiners:
@@ -285,7 +293,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             self._settings(progress),
             deadline_s=deadline_s,
             progress=progress,
-            prefer=zlib.crc32(self._address.encode()),  # spreads the ranks over the sources
+            prefer=zlib.crc32(self.address.encode()),  # spreads the ranks over the sources
         )
         return self._run(fetch)
 

@@ -246,6 +246,21 @@ class Connection:
         self._sending = threading.Lock()
         set_timeouts(sock, send_s=_SEND_S)
 
+    def authenticate(
+        self, token: bytes, *, deadline: float, hello: bytes = b"", check: Callable[[], None] | None = None
+    ) -> None:
+        """Check that both sides know the shared secret `token`, or raise OSError; see `connect`."""
+        nonces = self.recv(deadline, check) + os.urandom(_NONCE)
+        self.send(nonces[-_NONCE:] + prove(token, "caller", nonces, hello) + hello)
+        try:
+            proof = self.recv(deadline, check)
+        except ConnectionError:
+            raise Refused(
+                "the server closed the connection: its token differs, or it has just exited"
+            ) from None
+        if not hmac.compare_digest(proof, prove(token, "server", nonces, hello)):
+            raise Refused("the server does not know the token")
+
     def send(self, body: bytes) -> None:
         """Send a message; if that fails, shut the connection down and raise OSError."""
         whole = frame(body)
@@ -298,16 +313,7 @@ def connect(
     connection = Connection(dial(host, port, deadline=deadline, check=check))
     try:
         set_options(connection.sock, lost_s)
-        nonces = connection.recv(deadline, check) + os.urandom(_NONCE)
-        connection.send(nonces[-_NONCE:] + prove(token, "caller", nonces, hello) + hello)
-        try:
-            proof = connection.recv(deadline, check)
-        except ConnectionError:
-            raise Refused(
-                "the server closed the connection: its token differs, or it has just exited"
-            ) from None
-        if not hmac.compare_digest(proof, prove(token, "server", nonces, hello)):
-            raise Refused("the server does not know the token")
+        connection.authenticate(token, deadline=deadline, hello=hello, check=check)
     except BaseException:
         connection.close()
         raise
@@ -492,7 +498,9 @@ class Server:
         except BlockingIOError:
             pass
         except BAD_MESSAGE as error:
-            self._hang_up(peer, str(error))
+            # A client that closes without sending anything has only tested whether the port is reachable.
+            is_probe = isinstance(error, ConnectionError) and not (isinstance(error, Refused) or peer.inbox)
+            self._hang_up(peer, str(error), logging.DEBUG if is_probe else logging.INFO)
 
     def _greet(self, peer: Peer, body: bytes) -> None:
         nonces, hello = peer.nonce + body[:_NONCE], body[_PROVEN:]
@@ -504,7 +512,7 @@ class Server:
         peer.send(prove(self._token, "server", nonces, hello))
         self._joined(peer, hello)
 
-    def _hang_up(self, peer: Peer, why: str) -> None:
+    def _hang_up(self, peer: Peer, why: str, level: int = logging.INFO) -> None:
         with self.lock:
             self._selector.unregister(peer.sock)
             peer.sock.close()
@@ -512,6 +520,6 @@ class Server:
             self.lock.notify_all()
         if peer in self._strangers:
             del self._strangers[peer]
-            logger.info("rejected a connection: %s", why)
+            logger.log(level, "rejected a connection: %s", why)
         else:
             self._left(peer, why)

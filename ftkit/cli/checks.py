@@ -21,6 +21,7 @@ import msgspec
 
 from ftkit.config import Settings
 from ftkit.dashboard.text import size
+from ftkit.errors import ConfigError
 
 LEAST_TORCH = (2, 7)
 LEAST_SHM = 1 << 30
@@ -119,7 +120,10 @@ def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
 
 def machine(settings: Settings) -> Iterator[Finding]:
     """Run the checks of this machine that do not need torch."""
-    yield address(settings.bind, settings.advertise)
+    try:
+        yield address(*settings.address_rule.find())
+    except ConfigError as error:
+        yield fail("address", str(error), "set --bind (FTKIT_BIND) to an interface or subnet of this host")
     yield shared_memory(Path("/dev/shm"))
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < LEAST_FILES:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from ftkit.config import Settings, is_set
 from ftkit.config import add_arguments as add_settings
+from ftkit.config.addresses import LOOPBACK
 from ftkit.errors import ConfigError
 from ftkit.etcd.settings import etcd_settings
 
@@ -28,8 +29,9 @@ def add_json(parser: argparse.ArgumentParser) -> None:
 
 def settle(args: argparse.Namespace) -> Settings:
     """Resolve the settings for a command that inspects a job without joining it."""
-    # A RANK variable in the calling shell does not apply to this command.
-    settings = Settings.from_arguments(args, group_rank=0, group_world_size=1)
+    # A RANK variable in the calling shell does not apply to this command. The command does not listen, and
+    # finding this host's address would wait for DNS if an etcd server's name does not resolve.
+    settings = Settings.from_arguments(args, group_rank=0, group_world_size=1, bind=LOOPBACK)
     if settings.embedded:
         raise ConfigError(
             "`embedded` is only valid for `ftkit launch`; pass the etcd URL that `ftkit launch` printed"

@@ -18,6 +18,7 @@ from typing import Any
 
 from ftkit.compat.settings import DeprecatedSettingsNames
 from ftkit.config import values
+from ftkit.config.addresses import GLOO_INTERFACES, AddressRule
 from ftkit.config.checks import clashes
 from ftkit.config.environment import cleaned, unknown_variables
 from ftkit.config.run import LAUNCH_TIME, run_of
@@ -152,12 +153,16 @@ class Settings(DeprecatedSettingsNames):
         shown="`--groups` under `ftkit launch`, otherwise `min_replicas`",
     )
     bind: str = _setting(
-        "address to listen on",
-        values.read_host,
-        shown="127.0.0.1 if etcd is local, else the interface that leads to etcd",
+        "where to listen: an address, an interface (`eth1`) or a subnet (`10.1.0.0/16`); "
+        "in a comma-separated list, the first match counts",
+        values.read_places,
+        shown="the first interface in `GLOO_SOCKET_IFNAME`, else 127.0.0.1 if etcd is local, "
+        "else the interface that leads to etcd",
     )
     advertise: str = _setting(
-        "address at which the other members reach this one", values.read_host, shown="`bind`"
+        "host name, address, interface or subnet at which the other members reach this one",
+        values.read_places,
+        shown="`bind`",
     )
     timeout: float = _setting(
         "the main time limit: longest wait for a peer in a step", values.seconds(above=0), 60.0
@@ -261,6 +266,8 @@ class Settings(DeprecatedSettingsNames):
         values.seconds(above=0),
         10.0,
     )
+    address_rule: AddressRule = dataclasses.field(default=AddressRule(), compare=False, repr=False)
+    """How `bind` and `advertise` were chosen. They hold the result at startup. This is not a setting."""
 
     @classmethod
     def resolve(cls, environ: Mapping[str, str] | None = None, /, **explicit: object) -> Settings:
@@ -293,6 +300,7 @@ class Settings(DeprecatedSettingsNames):
         found["etcd_user"] = values.add_password(found["etcd_user"], environ.get("ETCDCTL_PASSWORD"))
         if not problems:  # values that could not be parsed cannot be compared
             _derive(found)
+            _choose_address(found, _gloo_interfaces(environ))
             problems = clashes(found, origin, environ)
         if problems:
             one = len(problems) == 1
@@ -312,7 +320,10 @@ class Settings(DeprecatedSettingsNames):
         does not change `heal_timeout`.
         """
         kept = {field.name: getattr(self, field.name) for field in FIELDS}
-        return type(self).resolve({}, **{**kept, **changes})
+        changed = type(self).resolve({}, **{**kept, **changes})
+        if changes.keys() & {"bind", "advertise"}:
+            return changed
+        return dataclasses.replace(changed, address_rule=self.address_rule)
 
     def policy(self) -> Policy:
         """Return the settings that decide which replicas train together, as a `Policy`.
@@ -342,6 +353,11 @@ class Settings(DeprecatedSettingsNames):
         return min(expected, self.max_replicas or expected)
 
     @property
+    def is_on_one_host(self) -> bool:
+        """Whether all ranks of this replica group are known to run on this host."""
+        return self.group_world_size == 1 or values.is_loopback(self.master_addr or "")
+
+    @property
     def embedded(self) -> bool:
         """Whether `etcd` is set to `embedded`, which asks ftkit to start an etcd server on this host."""
         return self.etcd == (values.EMBEDDED,)
@@ -362,7 +378,9 @@ class Settings(DeprecatedSettingsNames):
         return f"/ftkit/{self.job}/"
 
 
-FIELDS: tuple[Field, ...] = tuple(Field(name=f.name, **f.metadata) for f in dataclasses.fields(Settings))
+FIELDS: tuple[Field, ...] = tuple(
+    Field(name=f.name, **f.metadata) for f in dataclasses.fields(Settings) if f.metadata
+)
 """All settings, in the order of the table in docs/settings.md."""
 
 
@@ -430,6 +448,16 @@ def launch_news() -> tuple[str, str]:
     return os.environ.get(LAUNCH_NEWS, ""), os.environ.get("FTKIT_REPLICA_ID", "")
 
 
+def gloo_interfaces() -> tuple[str, ...]:
+    """Return the network interfaces that torch's variable `GLOO_SOCKET_IFNAME` lists."""
+    return _gloo_interfaces(os.environ)
+
+
+def _gloo_interfaces(environ: Mapping[str, str]) -> tuple[str, ...]:
+    names = map(values.plain, values.plain(environ.get(GLOO_INTERFACES, "")).split(","))
+    return tuple(filter(None, names))
+
+
 def lightning_seed() -> int:
     """Return the seed that the script passed to Lightning's `seed_everything`, or 0 if there is none.
 
@@ -481,11 +509,13 @@ def _derive(found: dict[str, Any]) -> None:
     unset("rendezvous_timeout", min(timeout, 30.0, found["join_timeout"], found["heal_timeout"]))
     unset("suspect_grace", min(0.3, found["collective_timeout"] / 4))
     unset("freeze_grace", float(found["lease_ttl"]))
-    if found["bind"] is None or (found["advertise"] is None and found["bind"] in values.WILDCARDS):
-        address = values.own_address(found["etcd"])
-        unset("bind", address)
-        unset("advertise", address)
-    unset("advertise", found["bind"])
+
+
+def _choose_address(found: dict[str, Any], gloo: tuple[str, ...]) -> None:
+    """Replace `bind` and `advertise` in `found` with the addresses that they select on this host."""
+    bind, advertise = found["bind"] or "", found["advertise"] or ""
+    found["address_rule"] = rule = AddressRule(bind=bind, advertise=advertise, gloo=gloo, etcd=found["etcd"])
+    found["bind"], found["advertise"] = rule.first()
 
 
 def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
@@ -493,6 +523,8 @@ def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
     texts: dict[str, str] = {}
     known = {field.name for field in FIELDS}
     for name, value in settings.items():
+        if name == "address_rule":  # `dataclasses.asdict` includes it.
+            continue
         if name not in known:
             raise ConfigError(values.unknown(name, known))
         if value is not None:

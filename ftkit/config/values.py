@@ -8,17 +8,13 @@ from __future__ import annotations
 
 import difflib
 import ipaddress
-import logging
 import math
 import os
 import re
-import socket
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from decimal import Decimal
 from urllib.parse import urlsplit
-
-logger = logging.getLogger(__name__)
 
 Reader = Callable[[object], object]
 
@@ -126,6 +122,14 @@ def read_host(raw: object) -> str:
     if ":" in text:
         _ip(text)
     return text
+
+
+def read_places(raw: object) -> str:
+    """Read a comma-separated list of addresses, network interfaces and subnets, or one host name."""
+    items = [plain(item) for item in read_text(raw).split(",") if plain(item)]
+    if not items:
+        raise ValueError("must name an address, an interface or a subnet")
+    return ",".join(_subnet(item) if "/" in item else read_host(item) for item in items)
 
 
 def read_bool(raw: object) -> bool:
@@ -279,29 +283,6 @@ def unknown(name: str, known: Iterable[str]) -> str:
     return f"{name}: there is no such setting" + (f"; did you mean {close[0]}?" if close else "")
 
 
-def own_address(endpoints: Iterable[str]) -> str:
-    """Return the IP address on which this process listens by default.
-
-    If etcd runs on this host, the result is 127.0.0.1. Otherwise it is the address of the network interface
-    through which this host reaches etcd. The first etcd endpoint whose name resolves is used for that.
-
-    The interface is found by connecting a UDP socket. That only consults the routing table and sends no
-    packet.
-    """
-    hosts = [(urlsplit(text).hostname or "", urlsplit(text).port or DEFAULT_PORT) for text in endpoints]
-    if all(is_loopback(host) for host, _ in hosts):  # this includes an embedded etcd
-        return "127.0.0.1"
-    for host, port in [*hosts, ("192.0.2.1", 9)]:  # an RFC 5737 address finds the default route
-        address = _local_address(host, port)
-        if address is not None and not is_loopback(address):
-            return address
-    logger.warning(
-        "no network interface has a route to etcd (%s), so this process listens only on 127.0.0.1",
-        ", ".join(endpoints),
-    )
-    return "127.0.0.1"
-
-
 def is_loopback(host: str) -> bool:
     """Return whether a host name or address is a loopback address. An empty name counts as loopback."""
     if host in ("", "localhost") or host.endswith(".localhost"):
@@ -310,21 +291,6 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
-
-
-def _local_address(host: str, port: int) -> str | None:
-    try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-    except (OSError, UnicodeError):
-        return None
-    for family, kind, proto, _, target in found:
-        try:
-            with socket.socket(family, kind, proto) as probe:
-                probe.connect(target)
-                return str(probe.getsockname()[0])
-        except OSError:
-            continue
-    return None
 
 
 def _number(raw: object, what: str) -> float:
@@ -353,6 +319,15 @@ def _endpoint(text: str) -> str:
         raise ValueError(f"{without_password(text)!r} is not of the form http://host:port")
     name = f"[{host}]" if ":" in host else host
     return f"{scheme.lower() + separator if separator else ''}{name}:{port or DEFAULT_PORT}"
+
+
+def _subnet(text: str) -> str:
+    text = text.replace("[", "").replace("]", "")
+    try:
+        ipaddress.ip_network(text, strict=False)
+    except ValueError:
+        raise ValueError("must be a subnet such as 10.1.0.0/16 or fd00::/64 if it contains a slash") from None
+    return text
 
 
 def _ip(text: str) -> None:

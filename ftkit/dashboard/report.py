@@ -22,6 +22,7 @@ from ftkit.core.model import Policy, Quorum, Seat, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, standing_ticket
 from ftkit.dashboard.job import Job
 from ftkit.etcd.keys import Stats
+from ftkit.groups.store import host_of
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,6 +39,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The replica rank in the current quorum, or None if the group is not in that quorum."""
     live: bool = True
     host: str = ""
+    address: str = ""
+    """The IP address or host name that the group announces to its peers."""
     pid: int = 0
     incarnation: str = ""
     entered_with: str = ""
@@ -336,6 +339,7 @@ def _member(
         state=state,
         rank=rank,
         host=record.host,
+        address=host_of(record.rendezvous),
         pid=record.pid,
         incarnation=record.incarnation,
         entered_with="" if seat is None else str(seat.version),
@@ -387,6 +391,8 @@ def _standing(
         note = "" if inside else state
     elif ticket.leaving:
         state, note = "leaving", "is leaving"
+    elif apart := [name for name in ticket.unreached if name in job.members]:
+        state, note = "waiting", f"has no working connection with {', '.join(apart[:8])}"
     elif full:
         state, note = "spare", "spare: takes the next place that is free"
     else:

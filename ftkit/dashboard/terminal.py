@@ -90,7 +90,7 @@ def _members(snapshot: Snapshot, rows: Sequence[Row], wall: float) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     cells_by_column = {"state": [row.state for row in rows], **columns(rows, wall, local=snapshot.local)}
     for name in cells_by_column:
-        left = name in ("replica", "state", "process", "note")
+        left = name in ("replica", "state", "address", "process", "note")
         table.add_column(name, justify="left" if left else "right", no_wrap=True, overflow="ellipsis")
     for state, *cells in zip(*cells_by_column.values(), strict=True):
         # Use plain text instead of markup, because a name may contain square brackets.

@@ -127,6 +127,7 @@ def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, 
         "wait": [_milliseconds(m.wait_s) for m in members],
         "healed": [size(m.bytes_healed) if m.bytes_healed else "-" for m in members],
         "reported": [ago(now, m.time) for m in members],
+        "address": [m.address or "-" for m in members],
         "process": [f"{m.host}:{m.pid}" if m.live else "-" for m in members],
         "note": [remark(m) or m.phase for m in members],
     }

@@ -15,6 +15,7 @@ import socket
 import struct
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -22,6 +23,8 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore, Store
 
+from ftkit.config import gloo_interfaces
+from ftkit.config.addresses import check_gloo_interfaces
 from ftkit.errors import ConfigError, GroupError
 from ftkit.groups import sockets
 from ftkit.groups.base import ProcessGroup
@@ -229,13 +232,13 @@ class _LinkStore(Store):
 
 
 class _GlooSession(Session):
-    def __init__(self, backend: Any, device: _Device, attempt: Attempt) -> None:
+    def __init__(self, backend: Any, devices: list[_Device], attempt: Attempt) -> None:
         super().__init__(backend, attempt.rank, attempt.size)
-        self._device: _Device | None = device
+        self._devices = devices
 
     def sever(self) -> bool:
-        device = self._device
-        return device is None or device.cut()
+        severed = [device.cut() for device in self._devices]  # Every device is cut, whatever the results.
+        return all(severed)
 
     def at_rest(self) -> bool:
         # If a connection closes while a message is partly sent or received, gloo does not notify the
@@ -244,8 +247,8 @@ class _GlooSession(Session):
         return sockets.supported() and sockets.threads_sleep("pt_gloo_runloop")
 
     def hush(self) -> None:
-        if self._device is not None:
-            self._device.hush()
+        for device in self._devices:
+            device.hush()
 
     def free(self) -> None:
         # The backend's destructor also waits for these operations, but would keep waiting at process exit.
@@ -257,20 +260,20 @@ class _GlooSession(Session):
         self.left_behind.clear()
         # Destroying the device takes up to 10 ms, and holds the GIL unless the backend has the last
         # reference.
-        self._device = None
+        self._devices = []
         super().free()
 
     def hidden_fds(self) -> list[int]:
-        device = self._device
-        return [] if device is None else device.fds()
+        return _fds(self._devices)
 
 
 class ProcessGroupGloo(ProcessGroup):
     """A gloo process group that can be aborted and formed again with different members.
 
     To choose where the group listens for peers, pass either `interface` (a network interface) or `hostname`.
-    By default, the group listens on the local address that this process uses to reach the rendezvous store.
-    If the store is on the loopback interface, the group therefore listens on loopback too.
+    Otherwise the group uses the interfaces in torch's variable `GLOO_SOCKET_IFNAME`. With several interfaces,
+    the collectives take turns, as in torch. Without that variable, the group listens on the local address
+    that this process uses to reach the rendezvous store. A `hostname` that can change may be a function.
     """
 
     def __init__(
@@ -278,7 +281,7 @@ class ProcessGroupGloo(ProcessGroup):
         timeout: timedelta | float | None = None,
         *,
         timeout_s: float | None = None,
-        hostname: str = "",
+        hostname: str | Callable[[], str] = "",
         interface: str = "",
     ) -> None:
         super().__init__(timeout, timeout_s=timeout_s)
@@ -290,29 +293,54 @@ class ProcessGroupGloo(ProcessGroup):
             logger.warning(
                 "cannot identify gloo's sockets on this system, so aborted collectives wait for their timeout"
             )
-        self._hostname = hostname
-        self._interface = interface
+        self._hostname = hostname if callable(hostname) else lambda: hostname
+        self._interfaces: tuple[str, ...] = (interface,)
+        if not (hostname or interface) and (named := gloo_interfaces()):
+            check_gloo_interfaces(named)
+            self._interfaces = named
 
     def _build(self, attempt: Attempt) -> Session:
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
         options._timeout = timedelta(seconds=self.timeout_s)
         if attempt.size == 1:
-            device = _Device(_create(self._hostname or "127.0.0.1", self._interface), -1, None)
+            # A single rank connects to nobody, so it works even while its host has no address.
+            devices = [_Device(_create("127.0.0.1", ""), -1, None)]
             store: Any = HashStore()
         else:
             attempt.meet()
-            device = _make_device(self._hostname or attempt.link.local_host, self._interface)
-            attempt.part_fds = device.fds
-            attempt.cut_parts = lambda: _cut_unfinished(device, attempt.size)
+            devices = []
+            attempt.part_fds = lambda: _fds(devices)
+            attempt.cut_parts = lambda: _cut_unfinished(devices, attempt.size)
+            host = self._hostname() or attempt.link.local_host
+            devices.extend(_make_device(host, name) for name in self._agree_on_interfaces(attempt))
             attempt.check()
             store = _LinkStore(attempt.link)
-        options._devices = [device.torch_device]
+        options._devices = [device.torch_device for device in devices]
+        options._threads *= len(devices)
         backend = gloo(store, attempt.rank, attempt.size, options)
-        sockets.close_on_exec(device.connections())
-        return _GlooSession(backend, device, attempt)
+        for device in devices:
+            sockets.close_on_exec(device.connections())
+        return _GlooSession(backend, devices, attempt)
+
+    def _agree_on_interfaces(self, attempt: Attempt) -> list[str]:
+        """Return one interface for each device. gloo needs the same number of devices on all ranks.
+
+        Rank 0 decides the number. A rank with fewer interfaces uses them more than once.
+        """
+        number = len(self._interfaces)
+        if attempt.rank == 0:
+            attempt.link.set("devices", str(number).encode())
+        else:
+            number = int(attempt.link.get("devices"))
+        return [self._interfaces[index % len(self._interfaces)] for index in range(number)]
 
 
-def _cut_unfinished(device: _Device, size: int) -> None:
-    device.cut()
-    device.hang_up_on_ourselves(size)
+def _fds(devices: list[_Device]) -> list[int]:
+    return [fd for device in devices for fd in device.fds()]
+
+
+def _cut_unfinished(devices: list[_Device], size: int) -> None:
+    for device in devices:
+        device.cut()
+        device.hang_up_on_ourselves(size)

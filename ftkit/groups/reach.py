@@ -1,21 +1,32 @@
-"""Find the hosts that do not respond at all, after a group has failed to form.
+"""Test whether connections between the hosts of a job work.
 
-A refused connection counts as a response: the host is up, even if the process is gone. No data is sent.
+`unreachable` finds the hosts that do not respond at all, after a group has failed to form. `check_with` also
+tests the other direction, by asking peers to connect back. This module does not use torch.
 """
 
 from __future__ import annotations
 
+import enum
 import errno
 import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from typing import NamedTuple
 
+import msgspec
+
+from ftkit.config.values import is_loopback
+from ftkit.core.model import Record
 from ftkit.errors import ConfigError
-from ftkit.groups.store import split_address
+from ftkit.groups.store import DIAL_S, split_address, without_token
 from transport import net
 
 MOST = 128
 """The maximum number of hosts to probe, so that the members of a large job do not flood the network."""
+
+_ANSWER_S = 15.0
+"""How long a peer may take to connect back. A DNS query for an unknown name can take 10 s."""
 
 _SILENT = {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN}
 
@@ -23,6 +34,7 @@ _SILENT = {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOW
 def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ...]:
     """Return the sorted names whose address (host:port) does not respond within `timeout_s`.
 
+    A refused connection counts as a response: the host is up, even if the process is gone.
     An address whose host name cannot be resolved is not reported. Only the first `MOST` names are probed.
     """
     deadline = time.monotonic() + timeout_s
@@ -39,3 +51,71 @@ def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ..
     names = sorted(addresses)[:MOST]
     with ThreadPoolExecutor(MOST) as pool:
         return tuple(name for name, silent in zip(names, pool.map(is_silent, names), strict=True) if silent)
+
+
+class Outcome(enum.Enum):
+    """What a check with one peer has shown."""
+
+    BOTH_WAYS = "each side can connect to the other"
+    NOT_BACK = "this host can connect to the peer, but the peer cannot connect back"
+    NO_CONNECTION = "this host cannot connect to the peer"
+    UNKNOWN = "the peer's host accepts connections, but its process is busy or exiting"
+
+
+class Finding(NamedTuple):
+    """The result of a check with one peer."""
+
+    outcome: Outcome
+    address: str = ""
+    """The address (host:port) to which a connection failed."""
+    error: str = ""
+    is_unknown_name: bool = False
+    """Whether the peer could not resolve the host name."""
+    source: str = ""
+    """The local address from which this host has connected to the peer."""
+
+
+def check_with(stores: Mapping[str, str], own: Record) -> dict[str, Finding]:
+    """Ask the rendezvous stores of some peers to connect to each host of the replica group `own`."""
+    addresses = _addresses(own)
+    with ThreadPoolExecutor(len(stores)) as pool:
+        return dict(zip(stores, pool.map(lambda store: _ask(store, addresses), stores.values()), strict=True))
+
+
+def is_surely_wrong(own: Record) -> bool:
+    """Return whether a group announces a loopback address, or an address that does not lead to the group."""
+    for host, port in _addresses(own):
+        try:
+            with net.dial(host, port, deadline=time.monotonic() + DIAL_S) as sock:
+                if is_loopback(sock.getpeername()[0]):
+                    return True
+        except (OSError, UnicodeError):
+            return True
+    return False
+
+
+def _addresses(own: Record) -> list[tuple[str, int]]:
+    """Return one host and port for each host of a replica group."""
+    ports: dict[str, int] = {}
+    for address in (own.rendezvous, *own.transports):
+        with suppress(ConfigError):  # The address of a custom transport may have any form.
+            if address is own.rendezvous or address.startswith(("http://", "https://")):
+                ports.setdefault(*split_address(address.rpartition("://")[2]))
+    return list(ports.items())
+
+
+def _ask(store: str, addresses: list[tuple[str, int]]) -> Finding:
+    try:
+        sock = net.dial(*split_address(store), deadline=time.monotonic() + DIAL_S)
+    except (OSError, UnicodeError, ConfigError) as error:
+        return Finding(Outcome.NO_CONNECTION, without_token(store), str(error))
+    with closing(net.Connection(sock)) as connection:
+        try:
+            source = str(sock.getsockname()[0])
+            connection.authenticate(store.partition("#")[2].encode(), deadline=time.monotonic() + DIAL_S)
+            connection.send(msgspec.msgpack.encode(addresses))
+            answer = connection.recv(time.monotonic() + _ANSWER_S)
+            failure = msgspec.msgpack.decode(answer, type=tuple[str, str, bool] | None)
+        except (OSError, ValueError):
+            return Finding(Outcome.UNKNOWN)
+    return Finding(Outcome.BOTH_WAYS) if failure is None else Finding(Outcome.NOT_BACK, *failure, source)

@@ -9,23 +9,30 @@ Only clients that know the store's token may join (see `transport.net`). The tok
 which members read from etcd. A member's hello message is `prefix rank size`. All messages are msgpack lists
 whose first item is the message type. A member sends `set key value`, `get key`, `missing` and `done`. The
 store sends `all`, `value key value`, `missing ranks`, `lost rank` and `refused why`.
+
+A client without a hello message belongs to no rendezvous. It sends a list of addresses, and the store tries
+to connect to them and reports the first failure. `ftkit.groups.reach` uses this to test an address.
 """
 
 from __future__ import annotations
 
 import secrets
 import socket
+import threading
+import time
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
 from ftkit.errors import ConfigError
-from transport.net import Peer, Server
+from transport.net import Peer, Server, dial
 
 MOST_RANKS = 1 << 20
 _WILDCARDS = ("", "0.0.0.0", "::")
 _TOKEN_BYTES = 16
+DIAL_S = 2.5
+"""The seconds in which a tested address must accept a connection. This allows for a retransmitted packet."""
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -41,6 +48,11 @@ def split_address(address: str) -> tuple[str, int]:
 def without_token(address: str) -> str:
     """Return an address without the store's token, so that it is safe to use in messages."""
     return address.partition("#")[0]
+
+
+def host_of(address: str) -> str:
+    """Return the host of an address or a URL, without its port and token."""
+    return without_token(address).rpartition("://")[2].rpartition(":")[0].strip("[]")
 
 
 def join_address(host: str, port: int) -> str:
@@ -84,6 +96,7 @@ class RendezvousStore:
         token = secrets.token_hex(_TOKEN_BYTES)
         self._rooms: dict[str, _Room] = {}
         self._members: dict[Peer, _Member] = {}
+        self._testers: set[Peer] = set()
         try:
             self._server = Server(token.encode(), bind, joined=self._join, heard=self._hear, left=self._part)
         except OSError as error:
@@ -109,6 +122,9 @@ class RendezvousStore:
     # -- on the server's thread ----------------------------------------------------------------------
 
     def _join(self, peer: Peer, hello: bytes) -> None:
+        if not hello:
+            self._testers.add(peer)
+            return
         prefix, rank, size = msgspec.msgpack.decode(hello, type=tuple[str, int, int])
         if not 0 <= rank < size <= MOST_RANKS:
             raise ValueError(f"rank {rank} of {size} cannot join")
@@ -128,6 +144,11 @@ class RendezvousStore:
                     other.say("all")
 
     def _hear(self, peer: Peer, body: bytes) -> None:
+        if peer in self._testers:
+            self._testers.remove(peer)
+            addresses = msgspec.msgpack.decode(body, type=list[tuple[str, int]])
+            threading.Thread(target=_connect_back, args=(peer, addresses), daemon=True).start()
+            return
         member = self._members.get(peer)
         if member is None:  # The peer was refused and will shortly read the refusal.
             return
@@ -154,6 +175,7 @@ class RendezvousStore:
             raise ValueError(f"the store received the unknown message {kind!r}")
 
     def _part(self, peer: Peer, why: str) -> None:
+        self._testers.discard(peer)
         member = self._members.pop(peer, None)
         if member is None:
             return
@@ -166,3 +188,15 @@ class RendezvousStore:
                 other.say("lost", member.rank)
         if not any(other.peer in self._members for other in room.members.values()):
             self._rooms.pop(room.prefix, None)
+
+
+def _connect_back(peer: Peer, addresses: list[tuple[str, int]]) -> None:
+    """Connect to each address. Answer with the first address that fails and the error, or with None."""
+    failure = None
+    for host, port in addresses:
+        try:
+            dial(host, port, deadline=time.monotonic() + DIAL_S).close()
+        except (OSError, OverflowError, UnicodeError) as error:
+            failure = join_address(host, port), str(error), isinstance(error, socket.gaierror | UnicodeError)
+            break
+    peer.send(msgspec.msgpack.encode(failure))

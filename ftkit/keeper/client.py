@@ -124,8 +124,7 @@ class KeeperClient:
 
     def start(self) -> None:
         """Start the keeper process (rank 0 only). Call `address` to wait until it is ready."""
-        alone = self._settings.group_world_size == 1
-        host = "127.0.0.1" if alone else self._settings.advertise
+        host = "127.0.0.1" if self._settings.is_on_one_host else self._settings.advertise
         self._address = KeeperAddress(host, 0, uuid.uuid4().hex + uuid.uuid4().hex)
         try:
             self._progress = make_progress_memory(self._settings.group_world_size)
@@ -298,7 +297,11 @@ class KeeperClient:
                 return connect(host, port, secret, deadline=until, lost_s=10)
             except OSError as error:
                 if now >= deadline or self._closed.is_set():
-                    raise KeeperError(f"the keeper at {host}:{port} cannot be reached: {error}") from None
+                    advice = "; check FTKIT_BIND and FTKIT_ADVERTISE on the host of group rank 0"
+                    raise KeeperError(
+                        f"the keeper at {host}:{port} cannot be reached: {error}"
+                        f"{'' if self._settings.is_on_one_host else advice}"
+                    ) from None
             self._closed.wait(_RETRY_S)
 
     def _greet(self, connection: Connection) -> None:

@@ -16,9 +16,12 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+import msgspec
+
 from ftkit.core import events as ev
 from ftkit.core.machine import Member
-from ftkit.core.model import Policy
+from ftkit.core.model import Policy, Record
+from ftkit.core.seen import Seen
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.lease import LeaseKeeper
@@ -110,6 +113,28 @@ class CoreDriver:
         self._ready, self._admission = ready, admission
         self.writer.submit(admission)
 
+    def announce(self, record: Record) -> None:
+        """Replace this group's record, because its addresses have changed."""
+        assert self._ready is not None, "the group has asked to join"
+        self._ready = msgspec.structs.replace(self._ready, record=record)
+        if self._admitted is not None:
+            self.feed_now(ev.Ready(record=record, run=self._ready.run))
+            self._rewrite_outdated_record()
+
+    def _rewrite_outdated_record(self) -> None:
+        """Make the core write its keys again if etcd still shows this group's previous addresses."""
+        own = self._core.record
+        if own is None or self._core.frozen:
+            return
+        stored = self.seen.members.get(own.replica_id)
+        if stored is not None and stored.incarnation == own.incarnation and stored != own:
+            self.feed_now(ev.Held(None, member=False))
+
+    @property
+    def seen(self) -> Seen:
+        """The core's copy of the etcd keys. Callers only read it."""
+        return self._core.seen
+
     def close(self) -> None:
         """Stop the writer and the watches, and revoke the lease, which deletes the member's keys."""
         self.writer.close()
@@ -197,6 +222,7 @@ class CoreDriver:
         If the group has not been allowed to join the job yet, also ask again.
         """
         self._check_staleness()
+        self._rewrite_outdated_record()
         if self._admitted is None:
             self._ask_admission()
 

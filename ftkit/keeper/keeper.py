@@ -24,6 +24,7 @@ from ftkit.core.model import FRESH
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdNoSpace, FtkitError, GroupOver, KeeperError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys
+from ftkit.groups.store import host_of
 from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import Admission, Admitted, own_config
 from ftkit.keeper.core_driver import CoreDriver
@@ -35,6 +36,7 @@ from ftkit.keeper.news import Herald
 from ftkit.keeper.processes import pid_space
 from ftkit.keeper.progress import ProgressReader, RankProgress
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
+from ftkit.keeper.reachability import Reachability
 from ftkit.keeper.replica_group import ReplicaGroup
 from ftkit.keeper.stack_requests import StackRequests
 from ftkit.keeper.stats import StallClock, StatsSchedule, derive, describe_behind
@@ -130,6 +132,14 @@ class Keeper:
             on_admitted=self._on_admitted,
             on_error=self._on_error,
         )
+        self._reach = Reachability(
+            settings,
+            self._core.seen,
+            is_new=not request.takeover,
+            soon=self._soon,
+            changed=self._feed_group,
+            give_up=self._on_unreachable,
+        )
         self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
         self._stacks = StackRequests(etcd, self._keys, self._name, settings.group_world_size)
         self._liveness = LivenessMonitor(
@@ -144,8 +154,7 @@ class Keeper:
             log_stacks=self._stacks.log,
         )
         self._server = listen_for_ranks(
-            # A single rank is always on this machine.
-            settings.bind if settings.group_world_size > 1 else "127.0.0.1",
+            "127.0.0.1" if settings.is_on_one_host else settings.bind,
             request.port,
             request.secret,
             heard=lambda *heard: self._soon(self._on_message, *heard),
@@ -203,12 +212,16 @@ class Keeper:
             self._welcome()
         elif isinstance(event, ev.Entered) and event.version is not None:
             self._herald.trains(event.version.step)
+            self._reach.trains()
+        elif isinstance(event, ev.Listed) and event.section == "members":
+            self._loop.call_soon(self._check_reach)
         elif isinstance(event, ev.Vanished):
             self._loop.stop()
 
     def _on_effect(self, effect: ev.RankEffect) -> None:
         if isinstance(effect, ev.Offer):
             self._group.offered()
+            self._reach.offered(effect)
             self._speaks = effect.quorum.seats[0].replica_id == self._name
             self._herald.formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.seats))
         elif isinstance(effect, ev.Waiting):
@@ -296,6 +309,10 @@ class Keeper:
             self._size.agree(message.replicas, lambda size: self._soon(tell, peer, msg.Size(size)))
         elif rank is None:
             return  # This connection was refused.
+        elif isinstance(message, msg.Moved):
+            self._group.moved(rank, message)
+            if self._group.complete:
+                self._core.announce(self._group.ready().record)
         elif isinstance(message, ev.Goodbye):
             self._group.goodbyes[rank] = message
             if not message.planned:
@@ -310,8 +327,20 @@ class Keeper:
 
     def _feed_group(self) -> None:
         """Merge the ranks' messages into events for the whole group, and pass those to the state machine."""
-        for event in self._group.news() if self._admitted is not None else ():
+        for event in self._group.news(self._reach.amend) if self._admitted is not None else ():
             self._core.feed_now(event)
+
+    def _check_reach(self) -> None:
+        if self._group.complete and "members" in self._core.seen.listed and not self._is_ending:
+            self._reach.look(self._group.ready().record)
+            self._feed_group()
+
+    def _on_unreachable(self, message: str) -> None:
+        """End the group with an error that a launcher does not restart, because a setting is wrong."""
+        if not self._is_ending:
+            self._tell_all(msg.Refused(error=errors.ConfigError.__name__, message=message))
+            address = host_of(self._group.hellos[0].rendezvous)
+            self._end(ev.Died(how=f"its peers could not reach {address}"))
 
     def _feed_goodbye(self) -> None:
         goodbye = self._group.goodbye()
@@ -348,6 +377,7 @@ class Keeper:
         if os.getppid() != self._parent:
             self._on_end(0, "ended")
         self._core.look()
+        self._check_reach()
         self._size.refresh()
         self._publish()
         if self._speaks:

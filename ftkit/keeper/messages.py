@@ -99,6 +99,13 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     """
 
 
+class Moved(msgspec.Struct, frozen=True, kw_only=True, tag="moved"):
+    """A rank's notice that its host has a new address. The fields replace those of `Hello`."""
+
+    transport: str
+    rendezvous: str
+
+
 class Size(msgspec.Struct, frozen=True, tag="size"):
     """A message with the planned number of replicas.
 
@@ -149,5 +156,5 @@ class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
     """The keeper's notice to a rank that the group's exit is recorded in etcd and the keeper is exiting."""
 
 
-ToKeeper: TypeAlias = Hello | Size | RankEvent
+ToKeeper: TypeAlias = Hello | Moved | Size | RankEvent
 ToRank: TypeAlias = Welcome | RankEffect | Heartbeat | Refused | Gone

@@ -7,6 +7,9 @@ one rank applies to the whole group. This module uses no sockets and no clock.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
+
+import msgspec
 
 from ftkit.core import events as ev
 from ftkit.core.model import Record
@@ -45,6 +48,10 @@ class ReplicaGroup:
             return f"rank {hello.rank} is already connected to the keeper (pid {self.hellos[hello.rank].pid})"
         self.hellos[hello.rank] = hello
         return None
+
+    def moved(self, rank: int, moved: msg.Moved) -> None:
+        """Replace the addresses of a rank."""
+        self.hellos[rank] = msgspec.structs.replace(self.hellos[rank], **msgspec.structs.asdict(moved))
 
     @property
     def complete(self) -> bool:
@@ -95,12 +102,16 @@ class ReplicaGroup:
         else:
             self._urgent.append(message)
 
-    def news(self) -> list[ev.Event]:
-        """Return the group's new events since the last call, or [] until all ranks have connected."""
+    def news(self, amend: Callable[[ev.Want], ev.Want | None] = lambda want: want) -> list[ev.Event]:
+        """Return the group's new events since the last call, or [] until all ranks have connected.
+
+        `amend` may change the group's request for a quorum, or return None to hold it back.
+        """
         if not self.complete:
             return []
         urgent, self._urgent = self._urgent, []
-        before, merged = self._merged, (self._merged_entered(), self._merged_want())
+        want = self._merged_want()
+        before, merged = self._merged, (self._merged_entered(), want and amend(want))
         self._merged = [event for event in merged if event is not None]
         return [*urgent, *(event for event in self._merged if event not in before)]
 

@@ -19,10 +19,11 @@ import msgspec
 from torch.distributed.rendezvous import rendezvous
 
 from ftkit.config import Settings, agent_store, own_run, restart_count
+from ftkit.config.addresses import Address
 from ftkit.errors import ConfigError, EtcdUnavailable, KeeperError, Left, Overtaken
 from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
-from ftkit.keeper.messages import Hello, Welcome
+from ftkit.keeper.messages import Hello, Moved, Welcome
 from ftkit.keeper.processes import pid_space
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.mailbox import Mailbox
@@ -63,6 +64,8 @@ class Bootstrap:
         self._transport_address = transport_address
         self._user_data = user_data
         self.store: RendezvousStore | None = None
+        self._local_store: RendezvousStore | None = None
+        """A store on loopback for the ranks of a group on one host, which works whatever its address is."""
         self.group_store = ""
         """The address (host:port) of the rendezvous store of group rank 0."""
         self._group_store: object = None  # this reference keeps rank 0's server alive
@@ -97,10 +100,21 @@ class Bootstrap:
         settings = self._settings
         if settings.group_rank == 0:
             self.store = RendezvousStore(settings.bind, settings.advertise)
-            self.group_store = self.store.address
+            if settings.group_world_size > 1 and settings.is_on_one_host:
+                self._local_store = RendezvousStore()
+            self.group_store = (self._local_store or self.store).address
             self.keeper.start()
         if settings.group_world_size > 1:
             self._address = self._share(self.keeper.address() if settings.group_rank == 0 else None)
+
+    def move(self, address: Address, transport_address: str) -> None:
+        """Host the store at the host's new address, and have the keeper announce the new addresses."""
+        before, self._transport_address = self.store, transport_address
+        if before is not None:
+            self.store = RendezvousStore(*address)
+            before.close()
+        rendezvous = "" if self.store is None else self.store.address
+        self.keeper.send(Moved(transport=transport_address, rendezvous=rendezvous))
 
     def _share(self, address: KeeperAddress | None) -> KeeperAddress:
         """Pass two addresses from rank 0 to the group's other ranks, through torchrun's store.
@@ -207,5 +221,5 @@ class Bootstrap:
             self.keeper.close()
         except KeeperError as error:
             logger.debug("the keeper had ended already: %s", error)
-        if self.store is not None:
-            self.store.close()
+        for store in filter(None, (self.store, self._local_store)):
+            store.close()

@@ -19,6 +19,7 @@ import torch
 from torch.distributed import Work
 
 from ftkit.config import Settings
+from ftkit.config.addresses import LOOPBACK
 from ftkit.config.values import WILDCARDS
 from ftkit.core.model import Quorum, Record
 from ftkit.core.plane import Plane, plane_of
@@ -56,6 +57,7 @@ class Connections:
         It is needed only if the replica groups shard the model differently. Otherwise it is None.
         """
         self._settings = settings
+        self._bind = settings.bind
         self.data = data
         self.votes = self._box(settings.collective_timeout)
         self.group_votes: BallotBox | None = None
@@ -85,8 +87,15 @@ class Connections:
         self._aborted: str | None = "not configured yet"
 
     def _box(self, timeout_s: float) -> BallotBox:
-        bind = self._settings.bind
-        return BallotBox(timeout_s=timeout_s, hostname="" if bind in WILDCARDS else bind)
+        return BallotBox(timeout_s=timeout_s, hostname=self.host())
+
+    def host(self) -> str:
+        """Return the address on which new connections are accepted, or "" to let the route decide."""
+        return "" if self._bind in WILDCARDS else self._bind
+
+    def move(self, bind: str) -> None:
+        """Accept the connections of later quorums on another address."""
+        self._bind = bind
 
     # -- the ranks of this group -----------------------------------------------------------------------
 
@@ -95,7 +104,8 @@ class Connections:
         settings = self._settings
         if settings.group_world_size == 1 or self.group_votes is not None:
             return
-        self.group_votes = self._box(settings.quorum_timeout)
+        host = LOOPBACK if settings.is_on_one_host else self.host()
+        self.group_votes = BallotBox(timeout_s=settings.quorum_timeout, hostname=host)
         place = (settings.group_rank, settings.group_world_size)
         self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=settings.timeout)
 

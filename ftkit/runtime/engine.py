@@ -11,22 +11,25 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import partial
 from types import FrameType
 
 import torch
 
 from ftkit.config import Settings
-from ftkit.config.values import WILDCARDS
+from ftkit.config.addresses import Address
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
     FtkitError,
     GroupError,
+    KeeperError,
     Left,
 )
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec
+from ftkit.runtime.address_monitor import AddressMonitor
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.collectives import Collective
 from ftkit.runtime.compilation import mark_compilations
@@ -143,7 +146,9 @@ class Engine:
         """Create the components in the order of their dependencies."""
         settings = self.settings
         self.mailbox = Mailbox()
-        transport = transport or self._default_transport()
+        address = Address(settings.bind, settings.advertise)
+        settings.address_rule.find(address)  # It raises ConfigError if this host has no such address.
+        is_ours, transport = transport is None, transport or self._default_transport()
         opened.callback(transport.close)
         self.bootstrap = Bootstrap(
             settings, self.mailbox, self.state, transport_address=transport.address, user_data=user_data
@@ -167,11 +172,34 @@ class Engine:
         """The record of the current step's forward and backward passes."""
         opened.callback(Watchdog(self.step).close)
         opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
+        if not settings.alone:
+            move = partial(self._move, transport, is_ours=is_ours)
+            monitor = AddressMonitor(
+                settings.address_rule, address, waits=lambda: quorums.rank.quorum is None, move=move
+            )
+            opened.callback(monitor.close)
+
+    def _move(self, transport: Transport, address: Address, *, is_ours: bool) -> None:
+        """Listen on the host's new address, announce it, and end the quorum that used the old one."""
+        why = f"the address of {self.settings.replica_id} has changed to {address.advertise}"
+        if not (is_ours and isinstance(transport, HTTPTransport) and self.settings.is_on_one_host):
+            # The script's transport and the connections between the group's hosts cannot be moved.
+            self.mailbox.fail(KeeperError(f"{why}; restart this replica"))
+            self.step.abort(0, why)
+            return
+        logger.warning("%s; this replica announces the new address to its peers", why)
+        transport.move(*address)
+        self.connections.move(address.bind)
+        self.bootstrap.move(address, transport.address)
+        if self.step.num_replicas() > 1:
+            self.step.abort(0, why)
 
     def default_group(self) -> ProcessGroup:
         """Return a new gloo process group."""
-        host = "" if self.settings.bind in WILDCARDS else self.settings.bind
-        return ProcessGroupGloo(timeout_s=self.settings.collective_timeout, hostname=host)
+        timeout_s = self.settings.collective_timeout
+        if self.settings.address_rule.gloo:  # The group reads GLOO_SOCKET_IFNAME itself.
+            return ProcessGroupGloo(timeout_s=timeout_s)
+        return ProcessGroupGloo(timeout_s=timeout_s, hostname=lambda: self.connections.host())
 
     def _default_transport(self) -> Transport:
         kind = DistributedTransport if self.settings.transport == "pg" else HTTPTransport

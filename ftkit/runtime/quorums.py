@@ -30,6 +30,7 @@ from ftkit.errors import (
     StepFailed,
 )
 from ftkit.groups.reach import unreachable
+from ftkit.groups.store import host_of
 from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.progress import StepPhase
@@ -379,7 +380,8 @@ class Quorums:
     def _want(self, offered: int) -> tuple[str, ...]:
         unreached = unreachable(self._unmet, REACH_S) if self._unmet else ()
         if unreached:
-            logger.warning("cannot connect to %s, although etcd lists them as alive", ", ".join(unreached))
+            named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
+            logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
         self._keeper.send(self.rank.want(offered=offered, unreached=unreached))
         return unreached
 

@@ -163,7 +163,7 @@ function members() {
   if (!board.rows.length) return h("p", {className: "muted"}, "No replica group is running.");
   const inner = board.local ? [["inner steps", "num"], ["inner/s", "num"]] : [["steps/s", "num"]];
   const head = [["rank", "num"], ["replica"], ["state"], [unit(), "num"], ...inner, [""], ["compute + wait"],
-    ["healed", "num"], ["reported", "num"], ["process"], ["note"]];
+    ["healed", "num"], ["reported", "num"], ["address"], ["process"], ["note"]];
   const rows = board.rows.map((r) => h("tr", {},
     h("td", {className: "num"}, known(r.rank, String)),
     h("td", {className: "name", title: r.replica_id}, r.replica_id, r.num_ranks > 1 ? ` (${r.num_ranks} ranks)` : ""),
@@ -175,6 +175,7 @@ function members() {
     timeCell(r),
     h("td", {className: "num"}, r.bytes_healed ? size(r.bytes_healed) : "–"),
     h("td", {className: "num"}, known(r.time, (t) => h("time", {dateTime: String(t)}, ago(t)))),
+    h("td", {}, r.address || "–"),
     h("td", {}, r.pid ? `${r.host}:${r.pid}` : "–"),
     h("td", {className: "note"}, r.note || r.phase)));
   const table = h("table", {}, h("thead", {}, h("tr", {}, head.map(([t, c]) => h("th", {className: c || ""}, t)))),

@@ -1,0 +1,194 @@
+"""Choose the address on which a process listens, and the address that it announces to its peers.
+
+The settings `bind` and `advertise` may name an interface or a subnet, and their defaults depend on the route
+to etcd. The address can therefore change while the process runs, and `AddressRule.find` can be called again.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+import itertools
+import logging
+import socket
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from ftkit.config import values
+from ftkit.config.interfaces import interfaces
+from ftkit.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+LOOPBACK = "127.0.0.1"
+GLOO_INTERFACES = "GLOO_SOCKET_IFNAME"
+"""torch's variable that lists the network interfaces for gloo."""
+
+
+class Address(NamedTuple):
+    """Where a process listens (`bind`), and the host to which its peers connect (`advertise`)."""
+
+    bind: str
+    advertise: str
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class AddressRule:
+    """What the user has said about the address. An empty value means that the setting was not given."""
+
+    bind: str = ""
+    advertise: str = ""
+    gloo: tuple[str, ...] = ()
+    """The interfaces in `GLOO_SOCKET_IFNAME`. The first one is the default for `bind`."""
+    etcd: tuple[str, ...] = ()
+
+    def find(self, current: Address | None = None) -> Address:
+        """Return the address that the rule selects on this host now. Keep `current` if it still matches.
+
+        Raise ConfigError if the host has no matching address.
+        """
+        kept = current or Address("", "")
+        check_gloo_interfaces(self.gloo)
+        if self.bind in values.WILDCARDS:
+            bind = self.bind
+        elif self.bind:
+            bind = _choose("bind (FTKIT_BIND)", self.bind, kept.bind)
+        else:
+            bind = self._default(kept.bind)
+        if self.advertise and _is_selector(self.advertise):
+            advertise = _choose("advertise (FTKIT_ADVERTISE)", self.advertise, kept.advertise)
+        elif self.advertise:
+            advertise = self.advertise
+        elif bind in values.WILDCARDS:
+            advertise = self._default(kept.advertise)
+        else:  # The peers resolve a host name themselves.
+            advertise = self.bind if self.bind and not _is_selector(self.bind) else bind
+        return Address(bind, advertise)
+
+    def first(self) -> Address:
+        """Return the result of `find`, or the values as they were given if this host has no such address.
+
+        The settings are also resolved by programs that never listen, so a mismatch is no error here.
+        """
+        try:
+            return self.find()
+        except ConfigError:
+            bind = self.bind or LOOPBACK
+            return Address(bind, self.advertise or (LOOPBACK if bind in values.WILDCARDS else bind))
+
+    def _default(self, current: str) -> str:
+        """Return the address of gloo's first interface, or else the address from which etcd is reached."""
+        if self.gloo:
+            return _choose(GLOO_INTERFACES, self.gloo[0], current)
+        hosts = [
+            (urlsplit(text).hostname or "", urlsplit(text).port or values.DEFAULT_PORT) for text in self.etcd
+        ]
+        if all(values.is_loopback(host) for host, _ in hosts):  # This includes an embedded etcd.
+            return LOOPBACK
+        address = next(_sources(hosts), None)
+        if address is None and not values.is_loopback(current) and is_assigned(current):
+            return current  # DNS or the route may be down for a moment.
+        address = address or next(_sources([("192.0.2.1", 9)]), None)  # This finds the default route.
+        if address is None and not current:
+            logger.warning(
+                "no network interface has a route to etcd (%s), so this process listens only on 127.0.0.1",
+                ", ".join(self.etcd),
+            )
+        return address or current or LOOPBACK
+
+
+def is_assigned(host: str) -> bool:
+    """Return whether `host` is an IP address on which this host can listen."""
+    try:
+        family = (
+            socket.AF_INET6 if ipaddress.ip_address(host.partition("%")[0]).version == 6 else socket.AF_INET
+        )
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def check_gloo_interfaces(names: Iterable[str]) -> None:
+    """Raise ConfigError unless each name is a network interface of this host that has an address."""
+    for name in names:
+        if not interfaces().get(name):
+            raise ConfigError(
+                f"{GLOO_INTERFACES} names {name}, but {_no_match('such interface with an address')}"
+            )
+
+
+def _is_selector(text: str) -> bool:
+    """Return whether the text is a list, a subnet or an interface, as opposed to a host name or address."""
+    return "," in text or "/" in text or text in interfaces()
+
+
+def _choose(setting: str, text: str, current: str) -> str:
+    """Return an address of this host that matches an item of the comma-separated list `text`."""
+    found = list(
+        itertools.chain.from_iterable(_matches(item, alone=item == text) for item in text.split(","))
+    )
+    if not found:
+        raise ConfigError(
+            f"{setting} is {text}, but {_no_match('address that matches it')}. "
+            "Set it to one of these interfaces or addresses, or to a subnet that contains one"
+        )
+    return current if current in found else found[0]
+
+
+def _matches(item: str, *, alone: bool) -> list[str]:
+    """Return this host's addresses that match an interface, a subnet, an address or a host name.
+
+    A host name counts only if it is `alone`. In a list, it is the name of another host's interface.
+    """
+    if is_assigned(item):
+        return [item]
+    known = interfaces()
+    if "/" in item:
+        subnet = ipaddress.ip_network(item, strict=False)
+        inside = [address for addresses in known.values() for address in addresses if address in subnet]
+        found = [str(address) for address in sorted(inside, key=lambda address: address.is_loopback)]
+    elif item in known:
+        found = [str(address) for address in known[item]]
+    else:
+        try:
+            answers = socket.getaddrinfo(
+                item, 0, type=socket.SOCK_STREAM, flags=0 if alone else socket.AI_NUMERICHOST
+            )
+        except (OSError, UnicodeError):
+            return []
+        found = [
+            str(answer[4][0]) for answer in sorted(answers, key=lambda answer: answer[0] != socket.AF_INET)
+        ]
+    return [address for address in found if is_assigned(address)]
+
+
+def _no_match(what: str) -> str:
+    listed = (f"{name} ({', '.join(map(str, its)) or 'no address'})" for name, its in interfaces().items())
+    return f"the host {socket.gethostname()} has no {what}; it has {', '.join(listed)}"
+
+
+def _sources(hosts: Iterable[tuple[str, int]]) -> Iterator[str]:
+    """Yield the local address from which this host reaches each of `hosts`, except on loopback."""
+    for host, port in hosts:
+        address = _local_address(host, port)
+        if address is not None and not values.is_loopback(address):
+            yield address
+
+
+def _local_address(host: str, port: int) -> str | None:
+    """Return the source address of the route to a host. Connecting a UDP socket sends no packet."""
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+    except (OSError, UnicodeError):
+        return None
+    for family, kind, proto, _, target in found:
+        try:
+            with socket.socket(family, kind, proto) as probe:
+                probe.connect(target)
+                return str(probe.getsockname()[0])
+        except OSError:
+            continue
+    return None

@@ -1,0 +1,71 @@
+"""Notice when this host's address changes, for example after a new DHCP lease or the resume of a VM."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import threading
+from collections.abc import Callable
+
+from ftkit.config.addresses import Address, AddressRule, is_assigned
+from ftkit.config.values import is_loopback
+from ftkit.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+PERIOD_S = 1.0
+_SEARCH_EVERY = 5
+"""A rank that waits for a quorum applies the rule again after this many periods, since a route may change."""
+
+
+class AddressMonitor:
+    """A thread that calls `move` with the new address when the rule selects another one.
+
+    Applying the rule may need DNS. While the rank trains, the thread therefore only checks that the host
+    still has the current address.
+    """
+
+    def __init__(
+        self,
+        rule: AddressRule,
+        address: Address,
+        *,
+        waits: Callable[[], bool],
+        move: Callable[[Address], None],
+    ) -> None:
+        """Start the thread. `waits` returns whether this rank is outside of any quorum."""
+        self._rule, self._address = rule, address
+        self._waits, self._move = waits, move
+        self._own = [host for host in address if is_assigned(host)]
+        self._problem = ""
+        self._stop = threading.Event()
+        self._moving = threading.Lock()
+        threading.Thread(target=self._run, name="ftkit-address", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop the thread, without waiting for a DNS query. `move` is not called afterwards."""
+        with self._moving:
+            self._stop.set()
+
+    def _run(self) -> None:
+        for period in itertools.count(1):
+            if self._stop.wait(PERIOD_S):
+                return
+            is_lost = not all(map(is_assigned, self._own))
+            # Loopback is also the fallback for a host that had no route to etcd at startup.
+            is_fallback = not self._rule.bind and is_loopback(self._address.advertise)
+            if is_lost or is_fallback or (period % _SEARCH_EVERY == 0 and self._waits()):
+                self._search()
+
+    def _search(self) -> None:
+        try:
+            found = self._rule.find(self._address)
+            with self._moving:
+                if found != self._address and not self._stop.is_set():
+                    self._move(found)
+                    self._address, self._own = found, [host for host in found if is_assigned(host)]
+            self._problem = ""
+        except (ConfigError, OSError) as error:
+            if str(error) != self._problem:
+                self._problem = str(error)
+                logger.warning("this replica waits for its host to get an address again: %s", error)
