@@ -110,9 +110,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     text = "give each group K GPUs of its own through CUDA_VISIBLE_DEVICES (default: unchanged)"
     add("--devices-per-group", type=argument(whole(0)), default=0, metavar="K", help=text)
     add("--no-color", action="store_true", help="no colours in a terminal")
-    add("-m", dest="module", nargs=argparse.REMAINDER, default=[], help="launch a Python module")
-    add("program", nargs=argparse.REMAINDER, help="train.py, -m module, or any command")
+    add_program(parser)
     add_settings(parser, _TRAINERS, title="settings of the trainers", about=_ABOUT_TRAINERS)
+
+
+def add_program(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments that name the training script."""
+    parser.add_argument(
+        "-m", dest="module", nargs=argparse.REMAINDER, default=[], help="launch a Python module"
+    )
+    parser.add_argument("program", nargs=argparse.REMAINDER, help="train.py, -m module, or any command")
+
+
+def program(args: argparse.Namespace) -> tuple[str, ...]:
+    """Return the command line of a rank, or raise ConfigError."""
+    before = args.program or (args.module and ["-m", *args.module])
+    if args.after_dashes is not None and before:
+        raise ConfigError(
+            f"{before[0]} comes before --, where only flags of `ftkit {args.command}` are allowed"
+        )
+    return command_line(args.after_dashes or before)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -167,13 +184,8 @@ def _settings(args: argparse.Namespace) -> tuple[Settings, str]:
 
 def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
     """Build the launch specification from the flags, or raise ConfigError."""
-    if args.module:
-        args.module.insert(0, "-m")
-    before = args.program or args.module
-    if args.after_dashes is not None and before:
-        raise ConfigError(f"{before[0]} comes before --, where only flags of `ftkit launch` are allowed")
     spec = LaunchSpec(
-        argv=command_line(args.after_dashes or before),
+        argv=program(args),
         num_groups=args.groups,
         nproc=args.nproc_per_group,
         min_nproc=args.min_nproc_per_group,

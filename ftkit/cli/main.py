@@ -24,6 +24,7 @@ Fault tolerant PyTorch training over etcd.
 
   ftkit demo                                    watch training survive failures on this machine
   ftkit launch --groups 2 -- train.py           run two replica groups, restart them if they fail
+  ftkit run -- train.py                         run one replica group under a scheduler
   ftkit status                                  show which groups are training, or why none is
   ftkit doctor                                  check etcd, settings and this machine
 
@@ -35,6 +36,7 @@ A quorum is the agreed set of replica groups that train together.
 COMMANDS = {
     "demo": "watch training survive failures on this machine",
     "launch": "run replica groups as local processes, restart those that fail",
+    "run": "run one replica group under Slurm, Kubernetes or systemd",
     "jobs": "list the jobs in an etcd with their state",
     "status": "show the members, quorum and step, or why there is no quorum",
     "watch": "follow quorums, arrivals, departures and aborts as they happen",
@@ -140,7 +142,7 @@ def _run(words: list[str], debug: bool) -> int:
 
         logging.basicConfig(level=logging.DEBUG, stream=sys.stderr)
     args.after_dashes = rest
-    if rest is not None and args.command != "launch":
+    if rest is not None and args.command not in ("launch", "run"):
         parser.error(f"{args.command} takes nothing after --")
     code: int = command.run(args)
     return code

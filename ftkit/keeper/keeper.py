@@ -95,6 +95,8 @@ class Keeper:
 
         The keeper may run a little longer to record that in etcd.
         """
+        self._told_to_leave = ""
+        """Why the state machine has told the ranks to leave: `drain`, `evict` or `finished`."""
         self._waiting = ""
         """The latest reason that the state machine gave for why no quorum has formed yet."""
         self._last_error = ("", 0.0)
@@ -227,8 +229,10 @@ class Keeper:
         elif isinstance(effect, ev.Waiting):
             self._waiting = effect.reason
             self._herald.waits(effect.reason)
-        elif isinstance(effect, ev.Leave) and effect.what == "evict":
-            self._loop.call_later(self._settings.lease_ttl, self._evict)
+        elif isinstance(effect, ev.Leave):
+            self._told_to_leave = effect.what
+            if effect.what == "evict":
+                self._loop.call_later(self._settings.lease_ttl, self._evict)
         self._tell_all(effect)
 
     # -- the ranks join ----------------------------------------------------------------------------
@@ -509,7 +513,9 @@ class Keeper:
             self._loop.stop()
             return
         finished = isinstance(event, ev.Goodbye) and event.finished
-        self._herald.ends(event.version.step, finished=finished, asked=self._core.leaves)
+        # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
+        asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.leaves
+        self._herald.ends(event.version.step, finished=finished, asked=asked)
         self._loop.call_later(self._settings.takeover_after, self._give_up)
         self._core.feed_now(event)
 

@@ -102,6 +102,35 @@ def command_line(words: Sequence[str]) -> tuple[str, ...]:
     return tuple(words)
 
 
+def group_environment(
+    base: Mapping[str, str], replica_id: str, index: int | None, num_groups: int | None
+) -> dict[str, str]:
+    """Return the environment variables that all ranks of a replica group share. None means unknown."""
+    env = {name: value for name, value in base.items() if name not in _OTHER_GROUP}
+    env["FTKIT_REPLICA_ID"] = replica_id
+    # Scripts written for torchft expect REPLICA_GROUP_ID and NUM_REPLICA_GROUPS.
+    if index is not None:
+        env[REPLICA_INDEX] = env["REPLICA_GROUP_ID"] = str(index)
+    if num_groups is not None:
+        env.setdefault("NUM_REPLICA_GROUPS", str(num_groups))
+    env.setdefault("PYTHONUNBUFFERED", "1")
+    return env
+
+
+def torchrun_variables(
+    local_rank: int, nproc: int, address: str, port: int, *, node: int = 0, nodes: int = 1
+) -> dict[str, str]:
+    """Return the variables with which torch finds a rank's place in a group of `nodes` × `nproc` ranks."""
+    return {
+        "RANK": str(node * nproc + local_rank),
+        "WORLD_SIZE": str(nodes * nproc),
+        "LOCAL_RANK": str(local_rank),
+        "LOCAL_WORLD_SIZE": str(nproc),
+        "MASTER_ADDR": address,
+        "MASTER_PORT": str(port),
+    } | ({"GROUP_RANK": str(node), "GROUP_WORLD_SIZE": str(nodes)} if nodes > 1 else {})
+
+
 def rank_environment(
     spec: LaunchSpec,
     base: Mapping[str, str],
@@ -120,24 +149,11 @@ def rank_environment(
     means that rank 2 was dropped after failures.
     """
     count = len(places)
-    env = {**base, "FTKIT_REPLICA_ID": spec.replica_ids()[index]}
-    env[REPLICA_INDEX] = env["REPLICA_GROUP_ID"] = str(spec.first_index + index)
-    # Scripts written for torchft expect both variables.
-    env.setdefault("NUM_REPLICA_GROUPS", str(spec.num_groups))
-    for name in _OTHER_GROUP:
-        env.pop(name, None)
+    env = group_environment(base, spec.replica_ids()[index], spec.first_index + index, spec.num_groups)
     if spec.nproc is not None:
-        env |= {
-            "RANK": str(rank),
-            "WORLD_SIZE": str(count),
-            "LOCAL_RANK": str(rank),
-            "LOCAL_WORLD_SIZE": str(count),
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(port),
-        }
+        env |= torchrun_variables(rank, count, "127.0.0.1", port)
     # Otherwise each process starts one thread per core, and groups on one machine compete for the cores.
     env.setdefault("OMP_NUM_THREADS", "1")
-    env.setdefault("PYTHONUNBUFFERED", "1")
     if spec.devices_per_group or count < spec.num_ranks:
         devices = _devices(spec, base, index)
         # Skip the GPU of a dropped rank, because it may be broken.

@@ -104,10 +104,14 @@ class Standing:
         """
         return self._groups[name].joined
 
+    def has_left(self, name: str) -> bool:
+        """Return True if the group has left on request since its last start."""
+        end = self._groups[name].end
+        return end is not None and end.asked
+
     def was_asked(self, name: str) -> bool:
         """Return True if the group has trained since its last start and then left on request."""
-        group = self._groups[name]
-        return group.was_in_quorum and group.end is not None and group.end.asked
+        return self._groups[name].was_in_quorum and self.has_left(name)
 
     def has_trained(self, name: str) -> bool:
         """Return True if the group has trained since its last start and did not leave on request."""

@@ -5,8 +5,6 @@ The state machine in `group` makes the decisions. One thread per rank forwards t
 
 from __future__ import annotations
 
-import contextlib
-import os
 import random
 import signal
 import subprocess
@@ -22,51 +20,25 @@ from ftkit.launcher.group import Act, Effect, GroupMachine, Phase
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.hearing import Hearing
 from ftkit.launcher.output import Console, pass_on
+from ftkit.launcher.processes import LOOK_S, NOT_STARTED, exited, kill, stop_signals, terminate
 from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standing import Standing
 
-_LOOK_S = 0.05
-"""The polling interval of the main loop, in seconds."""
-SAME_S = 1.0
-"""Stop signals that arrive within this many seconds count as one signal.
-
-A second signal makes the launcher kill all groups at once. A wrapper such as `timeout` may send two signals
-for a single request to stop.
-"""
 _LAST_WORDS_S = 0.05
 """How many seconds to wait for the last output of a rank before reporting its exit.
 
 The launcher cannot simply wait until the output pipe closes. The rank's helper process (keeper) may hold the
 pipe open for longer.
 """
-NOT_STARTED = 127
-"""The exit code for a rank that could not be started, following the shell's convention."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Rank:
-    """One running training process.
-
-    The process has its own POSIX session. Ctrl-C in the terminal therefore reaches only the launcher.
-    """
+    """One running training process."""
 
     group: GroupMachine
     number: int
     process: subprocess.Popen[str]
-
-    def terminate(self) -> None:
-        """Send SIGTERM to the rank only. Its data loader workers must keep running until the step ends."""
-        os.kill(self.process.pid, signal.SIGTERM)
-        os.kill(self.process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
-
-    def kill(self) -> None:
-        """Send SIGKILL to the rank and to the other processes in its POSIX process group.
-
-        Call this method before the rank is reaped. Until then, the system cannot give the group's id to an
-        unrelated process.
-        """
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, signal.SIGKILL)
 
 
 class Supervisor:
@@ -92,7 +64,6 @@ class Supervisor:
         self._signals: list[signal.Signals] = []
         """The stop signals received so far. `_heeded` counts the ones that have been handled."""
         self._heeded = 0
-        self._signalled_at = -SAME_S
         now = time.monotonic()
         self._standing = Standing(job, spec.replica_ids(), now)
         self._groups = [
@@ -117,26 +88,14 @@ class Supervisor:
         """
         if self._spec.log_dir is not None:
             self._spec.log_dir.mkdir(parents=True, exist_ok=True)
-        stops = [signal.SIGTERM, signal.SIGINT]
-        # Under nohup, SIGHUP must not stop the launch.
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-            stops.append(signal.SIGHUP)
-        before = {n: signal.signal(n, self._note_signal) for n in stops}
-        try:
-            while any(group.phase is not Phase.OVER for group in self._groups):
-                self._look()
-                time.sleep(_LOOK_S)
-        finally:
-            self._clean_up()
-            for number, handler in before.items():
-                signal.signal(number, handler)
+        with stop_signals(self._signals):
+            try:
+                while any(group.phase is not Phase.OVER for group in self._groups):
+                    self._look()
+                    time.sleep(LOOK_S)
+            finally:
+                self._clean_up()
         return self._verdict()
-
-    def _note_signal(self, number: int, _frame: object) -> None:
-        now = time.monotonic()
-        if now >= self._signalled_at + SAME_S:
-            self._signals.append(signal.Signals(number))
-            self._signalled_at = now
 
     def _look(self) -> None:
         now = time.monotonic()
@@ -170,7 +129,7 @@ class Supervisor:
             else:
                 for rank in self._ranks.values():
                     if rank.group is group:
-                        rank.terminate() if effect is Act.TERMINATE else rank.kill()
+                        (terminate if effect is Act.TERMINATE else kill)(rank.process)
         if group.exit_code and group not in self._failed:
             self._failed.append(group)
 
@@ -216,26 +175,21 @@ class Supervisor:
     def _reap(self) -> None:
         """Reap the child processes that have exited, and update their groups."""
         now = time.monotonic()
-        with contextlib.suppress(ChildProcessError):  # No child process is left.
-            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                rank = self._ranks.get(ended.si_pid)
-                if rank is None:  # This is a guardian, or an orphan inherited as a container's first process.
-                    os.waitpid(ended.si_pid, 0)
-                    continue
-                rank.kill()  # Kill the processes that the rank left behind.
-                del self._ranks[ended.si_pid]
-                code, group = rank.process.wait(), rank.group
-                self._outputs[ended.si_pid].join(_LAST_WORDS_S)
-                self._hear()
-                group.joined |= self._standing.has_joined(group.name)
-                self._standing.ended(group.name, now)
-                group.was_asked = self._standing.was_asked(group.name)
-                self._carry_out(group, group.rank_exited(rank.number, code, now))
-                if code != 0 and self._standing.has_finished(group.name):
-                    self._failed_after = group.name, code if code > 0 else 128 - code
-                self._trained_well |= group.exit_code == 0 and self._standing.has_trained(group.name)
-                if group.exit_code == 0 and not self._signals:
-                    self._say(*self._standing.finished(group.name))
+        for pid in exited(self._ranks):
+            rank = self._ranks.pop(pid)
+            kill(rank.process)  # Kill the processes that the rank left behind.
+            code, group = rank.process.wait(), rank.group
+            self._outputs[pid].join(_LAST_WORDS_S)
+            self._hear()
+            group.joined |= self._standing.has_joined(group.name)
+            self._standing.ended(group.name, now)
+            group.was_asked = self._standing.was_asked(group.name)
+            self._carry_out(group, group.rank_exited(rank.number, code, now))
+            if code != 0 and self._standing.has_finished(group.name):
+                self._failed_after = group.name, code if code > 0 else 128 - code
+            self._trained_well |= group.exit_code == 0 and self._standing.has_trained(group.name)
+            if group.exit_code == 0 and not self._signals:
+                self._say(*self._standing.finished(group.name))
 
     def _hear(self) -> None:
         """Read the new status messages from the replica groups, and print what the user should know."""
@@ -245,7 +199,7 @@ class Supervisor:
     def _clean_up(self) -> None:
         """Kill all remaining processes, regardless of how the loop ended."""
         for rank in self._ranks.values():
-            rank.kill()
+            kill(rank.process)
         for rank in self._ranks.values():
             rank.process.wait()
         if killed := self._guardian.end():

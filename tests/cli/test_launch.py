@@ -17,7 +17,7 @@ from ftkit.config import FIELDS
 from ftkit.etcd.channel import rpc
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
-from ftkit.launcher.supervisor import SAME_S
+from ftkit.launcher.processes import SAME_S
 from tests.cli.conftest import Running, Start, alive, eventually
 
 NO_ETCD = ("--etcd", "http://127.0.0.1:1")

@@ -1,0 +1,178 @@
+"""Run one replica group once, and exit with a code that tells a scheduler whether to start it again.
+
+Use this command in place of python or torchrun under Slurm, Kubernetes or systemd. It starts the group's
+ranks on this node, and stops all ranks on all nodes of the group if one of them fails. It never restarts
+anything. After SIGTERM, the group leaves the job at its next step boundary, and the command waits for that
+until the scheduler kills it.
+
+Under Slurm and in an indexed Kubernetes Job, the scheduler's variables give the group's name (trainer-0,
+trainer-1, ...), the node's rank and the first node's address. Elsewhere, set FTKIT_REPLICA_INDEX or pass
+--replica-id, and for several nodes also pass --node-rank and --master-addr.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+import tempfile
+import time
+import zlib
+from functools import partial
+
+from ftkit.cli.launch import add_program, program
+from ftkit.config import FIELDS, LAUNCH_NEWS, Settings, argument, as_variables, child_environment, is_set
+from ftkit.config import add_arguments as add_settings
+from ftkit.config.environment import cleaned
+from ftkit.config.run import LAUNCH_TIME, run_of
+from ftkit.config.values import whole, without_secrets
+from ftkit.errors import ConfigError
+from ftkit.etcd.ports import free_port
+from ftkit.launcher.guardian import Guardian
+from ftkit.launcher.hearing import Hearing
+from ftkit.launcher.links import FirstNode, Hello, Meeting, OtherNode
+from ftkit.launcher.node import NodeMachine
+from ftkit.launcher.output import Console
+from ftkit.launcher.placement import Placement, find_placement
+from ftkit.launcher.runner import Runner
+from ftkit.launcher.spec import group_environment, torchrun_variables
+
+EXAMPLES = """\
+examples:
+  one node with 8 GPUs, in a task of a Slurm array or a pod of an indexed Job:
+    ftkit run --nproc-per-node 8 -- train.py --lr 0.1
+  two nodes per group under Slurm:
+    srun --ntasks-per-node=1 ftkit run --nnodes 2 --nproc-per-node 8 -- train.py
+  the second of two nodes, without a scheduler:
+    ftkit run --replica-id trainer-0 --nnodes 2 --node-rank 1 --master-addr 10.0.0.5 -- train.py
+
+exit code, the same on all nodes of the group:
+  0      the script has finished                              do not restart
+  2      a setting is wrong, or the model does not match      do not restart
+  75     the group has left after SIGTERM or `ftkit drain`    restart
+  other  a rank has crashed or hung (128 + n for signal n)    restart
+"""
+
+_OF_THE_GROUP = ("replica_id", "master_addr", "master_port")
+_PASSED_ON = tuple(
+    field.name
+    for field in FIELDS
+    if field.name not in (*_OF_THE_GROUP, "group_rank", "group_world_size", "token")
+)
+"""The settings that the ranks receive unchanged. The token has no flag, because `ps` would show it."""
+_PORTS = range(20_000, 30_000)
+"""The default ports of node 0. They are below the kernel's ephemeral range and Kubernetes' node ports."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the flags of `ftkit run`."""
+    parser.usage = "ftkit run [options] -- train.py [arguments]"
+    add = parser.add_argument
+    text = "ranks on each node, which receive torchrun's variables (default: one process without them)"
+    add("--nproc-per-node", type=argument(whole(1)), metavar="M", help=text)
+    text = "nodes per replica group; every N consecutive tasks of the scheduler form a group (default: 1)"
+    add("--nnodes", type=argument(whole(1)), metavar="N", help=text)
+    text = "rank of this node in its group (default: from the scheduler)"
+    add("--node-rank", type=argument(whole(0)), metavar="R", help=text)
+    add_program(parser)
+    about = (
+        "The defaults come from the scheduler. --master-addr is the address of the group's first node. The\n"
+        "default --master-port is derived from the names of the job, the run and the group."
+    )
+    add_settings(parser, _OF_THE_GROUP, title="settings of the group", about=about)
+    about = "These settings are validated, and passed to every rank as environment variables."
+    add_settings(parser, _PASSED_ON, title="settings of the trainers", about=about)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run this node's ranks, and return the exit code of the replica group."""
+    argv = program(args)
+    # The variables of an enclosing `ftkit launch` would give every restart a run of its own.
+    environ = {k: v for k, v in child_environment().items() if k not in (LAUNCH_NEWS, LAUNCH_TIME)}
+    environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
+    place = find_placement(cleaned(environ), args.nnodes)
+    me = _own_node(args, place)
+    settings = _settings(args, place, me)
+    name, run_id = settings.replica_id, run_of(cleaned(environ), settings.run_id).id
+    say = partial(Console(sys.stderr, colour=False, width=0).line, "ftkit")
+    where = f" on node {me.node} of {me.nodes}" if me.nodes > 1 else ""
+    say(f"job {settings.job}: starting {me.nproc} rank(s) of {name}{where}: {without_secrets(argv)}")
+    if not run_id and "KUBERNETES_SERVICE_HOST" in environ:
+        say("FTKIT_RUN_ID is empty, so if this job has finished before, it will not train again")
+    folder = tempfile.mkdtemp(prefix="ftkit-run-")  # Only the current user can read this folder.
+    with Guardian(folder, environ) as guardian, Hearing(folder) as hearing, contextlib.ExitStack() as stack:
+        shared = group_environment(environ, name, place.index, settings.expected_replicas)
+        shared |= {
+            LAUNCH_NEWS: hearing.path,
+            **as_variables({"expected_replicas": settings.expected_replicas}),
+        }
+        if me.nproc > 1:  # Otherwise each rank starts one thread per core.
+            shared.setdefault("OMP_NUM_THREADS", "1")
+        links, host, port = None, "127.0.0.1", settings.master_port or free_port()
+        if me.nodes > 1:
+            meeting = _meeting(settings, run_id)
+            links = OtherNode(meeting, me) if me.node else FirstNode(meeting)
+            stack.callback(links.close)
+            host, port = meeting.host, free_port([meeting.port])
+        if me.node == 0 and not settings.alone:
+            hearing.ask_etcd(settings)
+
+        def environment(local_rank: int, port: int) -> dict[str, str]:
+            if args.nproc_per_node is None and me.nodes == 1:
+                return shared
+            return shared | torchrun_variables(local_rank, me.nproc, host, port, node=me.node, nodes=me.nodes)
+
+        return Runner(
+            argv,
+            environment,
+            job=settings.job,
+            name=name,
+            machine=NodeMachine(me, port=port, give_up_at=time.monotonic() + settings.quorum_timeout),
+            links=links,
+            hearing=hearing,
+            guardian=guardian,
+            say=say,
+        ).run()
+
+
+def _own_node(args: argparse.Namespace, place: Placement) -> Hello:
+    """Return this node's rank and the shape of its group, or raise ConfigError."""
+    nodes = args.nnodes or 1
+    node = place.node if args.node_rank is None else args.node_rank
+    if node is None and nodes > 1:
+        raise ConfigError(f"--nnodes {nodes} needs --node-rank outside of Slurm and indexed Kubernetes Jobs")
+    if node is not None and node >= nodes:
+        raise ConfigError(f"--node-rank {node} must be less than --nnodes {nodes}")
+    return Hello(node or 0, nodes, args.nproc_per_node or 1)
+
+
+def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings:
+    """Return the validated settings. The scheduler's values apply only where the user has given none."""
+    found = {
+        "replica_id": place.replica_id,
+        "master_addr": place.first_host,
+        "expected_replicas": place.num_groups,
+    }
+    unset = [name for name in found if getattr(args, name) is None and not is_set(name)]
+    # RANK and WORLD_SIZE in this command's own environment do not apply to its ranks.
+    settings = Settings.from_arguments(args, group_rank=0, group_world_size=1, **{n: found[n] for n in unset})
+    if settings.embedded:
+        raise ConfigError("`embedded` is only valid for `ftkit launch`; set FTKIT_ETCD to a shared etcd")
+    if me.nodes > 1 and place.replica_id is None and "replica_id" in unset:
+        raise ConfigError(
+            f"--nnodes {me.nodes} needs --replica-id, with the same name on all nodes of the group"
+        )
+    return settings
+
+
+def _meeting(settings: Settings, run_id: str) -> Meeting:
+    """Return where the nodes of the group find node 0, or raise ConfigError."""
+    if settings.master_addr is None:
+        raise ConfigError(
+            "the address of the group's first node is unknown: pass --master-addr. Under Slurm, you can "
+            "start one task per node instead, and in Kubernetes you can give the pods a subdomain"
+        )
+    # Groups whose first nodes share a host need different ports, and must never join each other.
+    group = f"{settings.job}\n{run_id}\n{settings.replica_id}\n".encode()
+    port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
+    return Meeting(settings.master_addr, port, group + (settings.token or "").encode())

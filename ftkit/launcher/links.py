@@ -1,0 +1,175 @@
+"""Connect the `ftkit run` commands of a replica group that spans several nodes.
+
+Node 0 listens, and every other node connects to it. A connection lasts for one run of the group, so a node
+that a scheduler has restarted never mixes with the nodes of the previous run. Both classes are polled from
+one thread, and return what they have received as (node, message) pairs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import msgspec
+
+from ftkit.config.values import is_loopback
+from ftkit.errors import FtkitError
+from ftkit.launcher.outcome import Outcome
+from transport import net
+
+_CONNECT_S = 3.0
+_AGAIN_S = 0.5
+_LOST_S = 30
+"""The seconds after which a node that does not answer counts as lost."""
+
+
+class Hello(msgspec.Struct, frozen=True, tag="hello"):
+    """A node's first message, which gives its rank and the shape that it expects the group to have."""
+
+    node: int
+    nodes: int
+    nproc: int
+
+
+class Start(msgspec.Struct, frozen=True, tag="start"):
+    """Node 0's message that all nodes are present. `port` is the port of the ranks' rendezvous."""
+
+    port: int
+
+
+class Report(msgspec.Struct, frozen=True, tag="report"):
+    """A node's view of how the group is ending."""
+
+    outcome: Outcome
+    is_last: bool = False
+    """Whether the node's ranks have all exited. From node 0, it means that the whole group has exited."""
+
+
+class Lost(msgspec.Struct, frozen=True, tag="lost"):
+    """The notice that the connection to a node has closed."""
+
+    why: str
+
+
+Message: TypeAlias = Hello | Start | Report | Lost
+_DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
+
+
+@dataclass(frozen=True)
+class Meeting:
+    """The address of a group's node 0, and the key that only the nodes of this group share."""
+
+    host: str
+    port: int
+    key: bytes
+
+
+class FirstNode:
+    """Node 0's connections to the other nodes."""
+
+    trouble = ""
+
+    def __init__(self, meeting: Meeting) -> None:
+        """Start listening, or raise FtkitError."""
+        self._nodes: dict[net.Peer, int] = {}
+        self._received: list[tuple[int, Message]] = []
+        self.is_open = True
+        """Whether nodes may still join. A node that is turned away keeps trying, and joins the next run."""
+        # A host's own name often resolves to a loopback address there, so listen on all addresses.
+        everywhere = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+        host = meeting.host if is_loopback(meeting.host) else everywhere
+        try:
+            self._server = net.Server(
+                meeting.key,
+                host,
+                meeting.port,
+                joined=self._joined,
+                heard=self._heard,
+                left=self._left,
+                lost_s=_LOST_S,
+            )
+        except OSError as error:
+            raise FtkitError(
+                f"node 0 cannot listen on port {meeting.port} for the other nodes of its group "
+                f"({error.strerror}); choose another port with --master-port"
+            ) from None
+
+    def poll(self, timeout_s: float) -> list[tuple[int, Message]]:
+        """Wait up to `timeout_s` seconds, and return the messages that have arrived."""
+        self._server.turn(timeout_s)
+        received, self._received = self._received, []
+        return received
+
+    def send(self, message: Message) -> None:
+        """Send a message to all connected nodes."""
+        for peer in self._nodes:
+            peer.send(msgspec.json.encode(message))
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._server.close()
+
+    def _joined(self, peer: net.Peer, body: bytes) -> None:
+        hello = msgspec.json.decode(body, type=Hello)
+        if not self.is_open or hello.node in self._nodes.values():
+            raise net.Refused(f"the group already has a node {hello.node}")
+        self._nodes[peer] = hello.node
+        self._received.append((hello.node, hello))
+
+    def _heard(self, peer: net.Peer, body: bytes) -> None:
+        self._received.append((self._nodes[peer], _DECODER.decode(body)))
+
+    def _left(self, peer: net.Peer, why: str) -> None:
+        if peer in self._nodes:
+            self._received.append((self._nodes.pop(peer), Lost(why)))
+
+
+class OtherNode:
+    """The connection of any other node to node 0."""
+
+    def __init__(self, meeting: Meeting, hello: Hello) -> None:
+        self._meeting = meeting
+        self._hello = msgspec.json.encode(hello)
+        self._connection: net.Connection | None = None
+        self.is_open = True
+        """Whether to keep connecting to node 0."""
+        self.trouble = ""
+        """Why the last attempt to connect has failed."""
+
+    def poll(self, timeout_s: float) -> list[tuple[int, Message]]:
+        """Connect if necessary, wait up to `timeout_s` seconds, and return the messages that have arrived."""
+        try:
+            if self._connection is None:
+                if not self.is_open:
+                    time.sleep(timeout_s)
+                    return []
+                at, deadline = self._meeting, time.monotonic() + _CONNECT_S
+                self._connection = net.connect(
+                    at.host, at.port, at.key, deadline=deadline, hello=self._hello, lost_s=_LOST_S
+                )
+                self.trouble = ""
+            return [(0, _DECODER.decode(self._connection.recv(time.monotonic() + timeout_s)))]
+        except (OSError, msgspec.DecodeError) as error:
+            if self._connection is not None and isinstance(error, TimeoutError) and error.errno is None:
+                return []  # No message has arrived. A timeout of the connection itself has an errno.
+            was_connected, self.trouble = self._connection is not None, str(error)
+            if isinstance(error, net.Refused):
+                self.trouble = "it has a different job name, run id, replica id or token"
+            self.close()
+            time.sleep(_AGAIN_S if self.is_open else 0.0)
+            return [(0, Lost(str(error)))] if was_connected else []
+
+    def send(self, message: Message) -> None:
+        """Send a message to node 0. If the connection has closed, the next `poll` reports that."""
+        if self._connection is not None:
+            with contextlib.suppress(OSError):
+                self._connection.send(msgspec.json.encode(message))
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None

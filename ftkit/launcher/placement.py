@@ -1,0 +1,108 @@
+"""Work out which replica group and which of its nodes a scheduler has started this process for.
+
+A scheduler numbers its tasks: Slurm the tasks of one `srun`, and Kubernetes the pods of an indexed Job. Each
+run of `nodes` consecutive tasks forms one replica group. The caller passes the environment in.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from ftkit.config import REPLICA_INDEX
+from ftkit.config.values import whole
+from ftkit.errors import ConfigError
+
+
+@dataclass(frozen=True, kw_only=True)
+class Placement:
+    """The place of one `ftkit run` command in the job. None means that the value is unknown."""
+
+    replica_id: str | None = None
+    index: int | None = None
+    """The number of the replica group, which stays the same after a restart."""
+    num_groups: int | None = None
+    node: int | None = None
+    """The rank of this node within its replica group."""
+    first_host: str | None = None
+    """The host name of the group's node 0."""
+
+
+def find_placement(environ: Mapping[str, str], nodes: int | None) -> Placement:
+    """Return what the scheduler's variables say, for replica groups of `nodes` nodes (None: not given)."""
+    # A Slurm cluster may itself run in Kubernetes, so Slurm comes first.
+    if environ.get("SLURM_JOB_ID"):
+        found = _in_slurm(environ, nodes)
+    elif (task := _number(environ, "JOB_COMPLETION_INDEX")) is not None:
+        found = _in_indexed_job(task, nodes or 1)
+    else:
+        found = Placement()
+    if (index := _number(environ, REPLICA_INDEX)) is not None:
+        found = replace(found, index=index)
+    return found if found.index is None else replace(found, replica_id=f"trainer-{found.index}")
+
+
+def _in_slurm(environ: Mapping[str, str], nodes: int | None) -> Placement:
+    # Only srun sets the variables of a step. A batch script that does not call srun is a single task.
+    tasks = _number(environ, "SLURM_STEP_NUM_TASKS") or 1
+    if nodes is None and tasks > 1:
+        raise ConfigError(
+            f"srun has started {tasks} tasks: pass --nnodes {tasks} if they form one replica group, or "
+            "--nnodes 1 if each task is a replica group"
+        )
+    nodes = nodes or 1
+    if tasks % nodes:
+        raise ConfigError(
+            f"Slurm has started {tasks} task(s), which is not a multiple of --nnodes {nodes}: "
+            "start the command once on each node, with `srun --ntasks-per-node=1 ftkit run ...`"
+        )
+    groups = tasks // nodes
+    group, node = divmod((_number(environ, "SLURM_PROCID") or 0) % tasks, nodes)
+    hosts = expand_hosts(environ.get("SLURM_STEP_NODELIST", ""))
+    hosts = hosts * tasks if len(hosts) == 1 else hosts
+    # With several tasks on each of several hosts, the host of a task depends on srun's --distribution.
+    found = Placement(node=node, first_host=hosts[group * nodes] if len(hosts) == tasks else None)
+    if (element := _number(environ, "SLURM_ARRAY_TASK_ID")) is not None:
+        elements = _number(environ, "SLURM_ARRAY_TASK_COUNT")
+        return replace(found, index=element * groups + group, num_groups=elements and elements * groups)
+    if groups > 1:
+        return replace(found, index=group, num_groups=groups)
+    # The other replica groups are separate Slurm jobs, so there is no common numbering.
+    return replace(found, replica_id=f"slurm-{environ['SLURM_JOB_ID']}")
+
+
+def _in_indexed_job(task: int, nodes: int) -> Placement:
+    index, node = divmod(task, nodes)
+    first_host = None
+    if nodes > 1:
+        # A pod is named JOB-INDEX. Other pods can resolve that name only if it has a subdomain.
+        name, _, domain = socket.getfqdn().partition(".")
+        if domain and name.endswith(f"-{task}"):
+            first_host = f"{name.rpartition('-')[0]}-{task - node}.{domain}"
+    return Placement(index=index, node=node, first_host=first_host)
+
+
+def expand_hosts(text: str) -> list[str]:
+    """Return the host names in a Slurm node list such as `gpu[01-03,07],login`."""
+    hosts = []
+    for pattern in re.findall(r"(?:[^,\[]|\[[^]]*\])+", text):
+        if not (match := re.fullmatch(r"(.*?)\[(\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)\](.*)", pattern)):
+            hosts.append(pattern)
+            continue
+        for low, _, high in (span.partition("-") for span in match[2].split(",")):
+            for number in range(int(low), int(high or low) + 1):
+                hosts += expand_hosts(f"{match[1]}{number:0{len(low)}}{match[3]}")
+    return hosts
+
+
+def _number(environ: Mapping[str, str], name: str) -> int | None:
+    if not (text := environ.get(name)):
+        return None
+    try:
+        number = whole(0)(text)
+    except ValueError as error:
+        raise ConfigError(f"{name}={text}: {error}") from None
+    assert isinstance(number, int)
+    return number

@@ -1,0 +1,71 @@
+"""Signal and reap the processes of ranks, and receive the signals that ask a launcher to stop.
+
+Each rank is started in its own POSIX session. Ctrl-C in the terminal therefore reaches only the launcher.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Container, Iterator
+
+LOOK_S = 0.05
+"""The polling interval of a launcher's main loop, in seconds."""
+SAME_S = 1.0
+"""Stop signals that arrive within this many seconds count as one signal.
+
+A wrapper such as `timeout` may send two signals for a single request to stop.
+"""
+NOT_STARTED = 127
+"""The exit code for a rank that could not be started, following the shell's convention."""
+
+
+def terminate(process: subprocess.Popen[str]) -> None:
+    """Send SIGTERM to the rank only. Its data loader workers must keep running until the step ends."""
+    os.kill(process.pid, signal.SIGTERM)
+    os.kill(process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
+
+
+def kill(process: subprocess.Popen[str]) -> None:
+    """Send SIGKILL to the rank and to the other processes in its POSIX process group.
+
+    Call this function before the rank is reaped. Until then, the system cannot give the group's id to an
+    unrelated process.
+    """
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+def exited(ranks: Container[int]) -> Iterator[int]:
+    """Yield the process id of each rank that has exited. The caller must reap it before the next one."""
+    with contextlib.suppress(ChildProcessError):  # No child process is left.
+        while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            if ended.si_pid in ranks:
+                yield ended.si_pid
+            else:  # This is a guardian, or an orphan inherited as a container's first process.
+                os.waitpid(ended.si_pid, 0)
+
+
+@contextlib.contextmanager
+def stop_signals(received: list[signal.Signals]) -> Iterator[None]:
+    """Append each SIGTERM, SIGINT and SIGHUP to `received`. Use this function on the main thread."""
+    last = -SAME_S
+
+    def note(number: int, _frame: object) -> None:
+        nonlocal last
+        if (now := time.monotonic()) >= last + SAME_S:
+            received.append(signal.Signals(number))
+            last = now
+
+    stops = [signal.SIGTERM, signal.SIGINT]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, SIGHUP must not stop the ranks.
+        stops.append(signal.SIGHUP)
+    before = {number: signal.signal(number, note) for number in stops}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

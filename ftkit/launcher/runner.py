@@ -1,0 +1,144 @@
+"""Run one node's ranks of a replica group once, in a loop that feeds events to the state machine in `node`.
+
+The ranks write directly to this process's standard output and error, which the scheduler collects.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from ftkit.launcher.group import Act, Phase
+from ftkit.launcher.guardian import Guardian
+from ftkit.launcher.hearing import Hearing
+from ftkit.launcher.links import FirstNode, OtherNode
+from ftkit.launcher.node import Effect, NodeMachine
+from ftkit.launcher.outcome import Outcome
+from ftkit.launcher.processes import LOOK_S, NOT_STARTED, exited, kill, stop_signals, terminate
+from ftkit.launcher.standing import PATIENCE_S, Standing
+
+
+class Runner:
+    """The loop of `ftkit run`."""
+
+    def __init__(
+        self,
+        argv: Sequence[str],
+        environment: Callable[[int, int], Mapping[str, str]],
+        *,
+        job: str,
+        name: str,
+        machine: NodeMachine,
+        links: FirstNode | OtherNode | None,
+        hearing: Hearing,
+        guardian: Guardian,
+        say: Callable[[str], None],
+    ) -> None:
+        """Prepare the run. `environment` returns the variables for a local rank and a rendezvous port."""
+        self._argv = argv
+        self._environment = environment
+        self._name = name
+        self._machine = machine
+        self._links = links
+        self._hearing = hearing
+        self._guardian = guardian
+        self._say = say
+        self._began = time.monotonic()
+        self._standing = Standing(job, [name], self._began)
+        self._signals: list[signal.Signals] = []
+        self._waits: set[str] = set()
+        """The messages about missing nodes that the user has already seen."""
+        self._ranks: dict[int, tuple[int, subprocess.Popen[str]]] = {}
+        """The rank and the process of each running process id."""
+
+    def run(self) -> int:
+        """Run until the whole group has exited, and return its exit code. Call this on the main thread."""
+        with stop_signals(self._signals):
+            try:
+                while self._machine.phase is not Phase.OVER:
+                    self._look()
+            finally:
+                for _, process in self._ranks.values():
+                    kill(process)
+                    process.wait()
+                self._guardian.end()
+            code, why = self._machine.outcome.verdict()
+            self._say(f"{self._name}: {why}; exiting with code {code}")
+        return code
+
+    def _look(self) -> None:
+        machine = self._machine
+        if self._links is None:
+            time.sleep(LOOK_S)
+        else:
+            for node, message in self._links.poll(LOOK_S):
+                self._carry_out(machine.hear(node, message, time.monotonic()))
+        while self._signals:
+            self._stop(self._signals.pop(0))
+        now = time.monotonic()
+        for pid in exited(self._ranks):
+            rank, process = self._ranks.pop(pid)
+            kill(process)  # Kill the processes that the rank left behind.
+            self._standing.ended(self._name, now)
+            self._carry_out(machine.rank_exited(rank, process.wait(), now))
+        self._hear(now)
+        self._carry_out(machine.tick(now))
+        self._guardian.check()
+
+    def _stop(self, number: signal.Signals) -> None:
+        # Schedulers repeat SIGTERM and then send SIGKILL themselves, so only Ctrl-C kills the ranks.
+        if number is signal.SIGINT and self._machine.outcome.asked:
+            self._carry_out(["SIGINT again: killing the ranks", Act.KILL])
+        else:
+            self._carry_out([f"received {number.name}", *self._machine.stop(time.monotonic())])
+
+    def _hear(self, now: float) -> None:
+        """Read the status messages of the group's keeper, and say what the group is waiting for."""
+        machine, standing = self._machine, self._standing
+        for news in self._hearing.read():
+            self._carry_out(standing.hear(news, now))
+        machine.note(Outcome(asked=standing.has_left(self._name), finished=standing.has_finished(self._name)))
+        if machine.me.node == 0:  # The keeper runs on node 0, so the other nodes hear nothing from it.
+            self._carry_out(standing.tick(now))
+        if self._links and machine.phase is Phase.WAITING and now > self._began + PATIENCE_S:
+            missing, trouble = ", ".join(map(str, machine.missing())), self._links.trouble
+            text = f"waiting for node {missing} of {self._name}{trouble and ': '}{trouble}"
+            if machine.me.node and not trouble:
+                text = f"waiting for the other nodes of {self._name}"
+            if missing and text not in self._waits:
+                self._waits.add(text)
+                self._say(text)
+
+    def _carry_out(self, effects: Iterable[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, str):
+                self._say(effect)
+            elif effect is Act.SPAWN:
+                self._spawn()
+            elif isinstance(effect, Act):
+                for _, process in self._ranks.values():
+                    (terminate if effect is Act.TERMINATE else kill)(process)
+            elif self._links is not None:
+                self._links.send(effect)
+
+    def _spawn(self) -> None:
+        machine, now = self._machine, time.monotonic()
+        if self._links is not None:
+            self._links.is_open = False
+        self._standing.started(self._name, now)
+        failed = []
+        for local in range(machine.me.nproc):
+            rank, env = machine.me.node * machine.me.nproc + local, self._environment(local, machine.port)
+            try:
+                process = subprocess.Popen(
+                    self._argv, env=env, stdin=subprocess.DEVNULL, text=True, start_new_session=True
+                )
+            except OSError as error:
+                self._say(f"could not start {self._argv[0]}: {error}")
+                failed.append(rank)
+            else:
+                self._ranks[process.pid] = rank, process
+        for rank in failed:
+            self._carry_out(machine.rank_exited(rank, NOT_STARTED, now))

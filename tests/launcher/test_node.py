@@ -1,0 +1,142 @@
+"""The decisions of `ftkit run`, with the nodes of a group connected by queues instead of sockets."""
+
+import signal
+from collections import deque
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ftkit.launcher.group import RANKS_GRACE_S, Act, Phase
+from ftkit.launcher.links import Hello, Lost, Report, Start
+from ftkit.launcher.node import LAST_REPORT_S, NodeMachine
+from ftkit.launcher.outcome import Outcome
+
+
+class Group:
+    """Nodes of two ranks each. A message stays in its connection until `deliver` is called."""
+
+    def __init__(self, size):
+        self.nodes = [NodeMachine(Hello(n, size, 2), port=n, give_up_at=1000) for n in range(size)]
+        self.wires = {pair: deque() for n in range(1, size) for pair in ((0, n), (n, 0))}
+        self.acts = [[] for _ in range(size)]
+        self.now = 0.0
+        for node in self.nodes[1:]:
+            self.wires[node.me.node, 0].append(node.me)
+        self.settle()
+
+    def apply(self, node, effects):
+        for effect in effects:
+            if isinstance(effect, Act):
+                self.acts[node].append(effect)
+            elif isinstance(effect, Start | Report):
+                for wire in (wire for (sender, _), wire in self.wires.items() if sender == node):
+                    wire.append(effect)
+
+    def exit(self, rank, code):
+        self.apply(rank // 2, self.nodes[rank // 2].rank_exited(rank, code, self.now))
+
+    def deliver(self, sender, receiver):
+        if wire := self.wires[sender, receiver]:
+            self.apply(receiver, self.nodes[receiver].hear(sender, wire.popleft(), self.now))
+        self.apply(receiver, self.nodes[receiver].tick(self.now))
+
+    def settle(self):
+        for _ in range(30):
+            for pair in self.wires:
+                self.deliver(*pair)
+
+    def codes(self):
+        return [node.outcome.verdict()[0] if node.phase is Phase.OVER else None for node in self.nodes]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "code"),
+    [
+        (Outcome(), 0),
+        (Outcome(asked=True), 75),
+        (Outcome(asked=True, finished=True), 0),
+        (Outcome(asked=True, code=143), 75),
+        (Outcome(asked=True, code=1), 1),
+        (Outcome(code=143), 143),
+        (Outcome(code=3).merge(Outcome(code=1)), 3),
+        (Outcome(code=1).merge(Outcome(code=2)), 2),
+    ],
+)
+def test_the_exit_code_says_whether_to_restart(outcome, code):
+    assert outcome.verdict()[0] == code
+
+
+def test_a_failure_stops_and_then_kills_the_ranks_of_all_nodes():
+    group = Group(3)
+    assert [node.port for node in group.nodes] == [0, 0, 0]
+    group.exit(5, 3)
+    group.settle()
+    group.now = RANKS_GRACE_S
+    group.settle()
+    assert group.acts == [[Act.SPAWN, Act.TERMINATE, Act.KILL]] * 3
+    for rank in range(5):
+        group.exit(rank, -signal.SIGKILL)
+    group.settle()
+    assert group.codes() == [3, 3, 3]
+
+
+def test_a_group_that_leaves_gets_one_sigterm_and_no_deadline():
+    """A rank may need minutes for its step and a checkpoint, and a second SIGTERM would end it."""
+    group = Group(2)
+    for node in (1, 0, 1):
+        group.apply(node, group.nodes[node].stop(group.now))
+        group.settle()
+    group.exit(3, 75)
+    group.now = 1e6
+    group.settle()
+    assert group.acts == [[Act.SPAWN, Act.TERMINATE]] * 2
+
+
+def test_a_node_that_has_finished_waits_for_the_result_of_the_others():
+    """Kubernetes would never restart a pod that has succeeded, so its group could not form again."""
+    group = Group(2)
+    for rank in (1, 2, 3):
+        group.exit(rank, 0)
+    group.now = 1e6
+    group.settle()
+    assert (group.codes(), group.acts) == ([None, None], [[Act.SPAWN]] * 2)
+    group.exit(0, 1)
+    group.settle()
+    assert group.codes() == [1, 1]
+
+
+def test_a_suspended_node_does_not_keep_a_failed_group_from_exiting():
+    group = Group(2)
+    group.exit(0, 1)
+    group.exit(1, 1)
+    for now in (RANKS_GRACE_S, LAST_REPORT_S):
+        assert group.codes()[0] is None
+        group.nodes[0].tick(now)
+    assert group.codes()[0] == 1
+
+
+def test_a_node_may_be_replaced_before_the_start_but_the_wait_is_limited():
+    first = NodeMachine(Hello(0, 3, 1), port=1, give_up_at=10)
+    for node, message in ((1, Hello(1, 3, 1)), (1, Lost("closed")), (2, Hello(2, 3, 1))):
+        assert first.hear(node, message, 0) + first.tick(0) == []
+    assert first.missing() == [1]
+    assert first.tick(10) == [Report(first.outcome, is_last=True)]
+    assert first.outcome.verdict()[0] == 1
+
+
+@given(st.data(), st.lists(st.sampled_from([0, 0, 1, 2, 75, -9, -15]), min_size=6, max_size=6))
+def test_all_nodes_exit_with_the_same_code_in_any_order_of_events(data, codes):
+    group = Group(3)
+    stops = data.draw(st.lists(st.integers(0, 2), max_size=2))
+    events = [("exit", rank) for rank in range(6)] + [("deliver", pair) for pair in [*group.wires] * 3]
+    for node in stops:
+        group.apply(node, group.nodes[node].stop(0))
+    for kind, which in data.draw(st.permutations(events)):
+        group.exit(which, codes[which]) if kind == "exit" else group.deliver(*which)
+    group.settle()
+    (code,) = set(group.codes())
+    assert code is not None
+    assert (code == 2) == (2 in codes)
+    assert (code == 0) == (not stops and not any(codes))
+    assert all(acts.count(Act.TERMINATE) <= 1 for acts in group.acts)
