@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property
 from typing import Any
 
 from ftkit.checkpoint.manifest import (
@@ -80,50 +80,73 @@ class Checkpoint:
 
 
 class Catalog:
-    """The content of a checkpoint directory at one moment."""
+    """A view of a checkpoint directory for one operation. It lists each folder and reads each manifest once.
+
+    Only what the operation needs is read, because a directory may hold thousands of checkpoints.
+    """
 
     def __init__(self, storage: Storage) -> None:
-        """List the directory and read all manifests. Raise `StorageError` if the store does not answer."""
-        names = [name for name, size in storage.list().items() if size is None and FOLDER.fullmatch(name)]
-        found = in_parallel(partial(_scan, storage), names, storage.threads)
-        self.files = {name: files for name, (files, _) in zip(names, found, strict=True)}
-        """The sizes of ftkit's files, by folder and name."""
-        checkpoints = [
-            self._examine(name, raw) for name, (_, raw) in zip(names, found, strict=True) if raw is not None
-        ]
-        self.checkpoints = _newest_first([one for one in checkpoints if one is not None])
+        self._storage = storage
+        self._files: dict[str, dict[str, int]] = {}
+        self._found: dict[str, Checkpoint | None] = {}
 
-    def _examine(self, name: str, raw: bytes) -> Checkpoint | None:
+    @cached_property
+    def folders(self) -> list[str]:
+        """Return the names of ftkit's folders, highest step first."""
+        names = [
+            name for name, size in self._storage.list().items() if size is None and FOLDER.fullmatch(name)
+        ]
+        return sorted(names, key=lambda name: (step_of(name), name), reverse=True)
+
+    def files(self, folder: str) -> dict[str, int]:
+        """Return the sizes of ftkit's files in a folder."""
+        if folder not in self._files:
+            found = self._storage.list(folder).items()
+            ours = {file: size for file, size in found if size is not None and is_ours(file)}
+            self._files.setdefault(folder, ours)
+        return self._files[folder]
+
+    def find(self, name: str) -> Checkpoint | None:
+        """Return the checkpoint with this name, if it is committed."""
+        if name not in self._found:
+            self._found[name] = self._examine(name) if MANIFEST in self.files(name) else None
+        return self._found[name]
+
+    def _examine(self, name: str) -> Checkpoint | None:
         path = f"{name}/{MANIFEST}"
         try:
-            manifest = parse(raw, Manifest, path)
+            manifest = parse(self._storage.read(path), Manifest, path)
             check(manifest)
+        except FileNotFoundError:  # Retention has just deleted it.
+            return None
         except CheckpointTooNew as error:
             return Checkpoint(name, None, error)
         except CheckpointDamaged as error:
-            return None if COMMITTING in self.files[name] else Checkpoint(name, None, error)
+            return None if COMMITTING in self.files(name) else Checkpoint(name, None, error)
         except MalformedState as error:
             return Checkpoint(name, None, CheckpointDamaged(f"{path} is not valid: {error}"))
-        return Checkpoint(name, manifest, self.find_missing(manifest), DAMAGED in self.files[name])
+        return Checkpoint(name, manifest, self.find_missing(manifest), DAMAGED in self.files(name))
+
+    @cached_property
+    def checkpoints(self) -> list[Checkpoint]:
+        """Return all checkpoints, newest first."""
+        found = in_parallel(self.find, self.folders, self._storage.threads)
+        return _newest_first([one for one in found if one is not None])
 
     def find_missing(self, manifest: Manifest) -> CheckpointDamaged | None:
         """Return an error if a shard of the manifest is missing or has the wrong size."""
         for path, shard in manifest.shards.items():
             folder, _, file = path.partition("/")
-            size = self.files.get(folder, {}).get(file)
+            size = self.files(folder).get(file)
             if size is None:
                 return CheckpointDamaged(f"{path} is missing")
             if size != shard.size:
                 return CheckpointDamaged(f"{path} has {size} bytes instead of {shard.size}")
         return None
 
-    def find(self, name: str) -> Checkpoint | None:
-        """Return the checkpoint with this name, if it is committed."""
-        return next((one for one in self.checkpoints if one.name == name), None)
-
-    def newest_good(self) -> Checkpoint | None:
-        """Return the newest checkpoint that has no known problem."""
-        return next((one for one in self.checkpoints if not one.problem), None)
+    def latest_good(self) -> Checkpoint | None:
+        """Return the checkpoint of the highest step that has no known problem."""
+        return next((one for one in map(self.find, self.folders) if one and not one.problem), None)
 
     def refuse_newer_format(self) -> None:
         """Raise `CheckpointTooNew` if a later release has written to the directory."""
@@ -131,37 +154,31 @@ class Catalog:
             if isinstance(one.error, CheckpointTooNew):
                 raise one.error
 
-    def expendable(self, keep: int) -> list[str]:
-        """Return the files that the newest `keep` good checkpoints do not need, with the manifests first.
+    def expendable(self, keep: int) -> dict[str, list[str]]:
+        """Return the files, by folder, that the newest `keep` good checkpoints do not need.
 
         Damaged checkpoints do not count towards `keep`. A folder without a manifest may still be receiving
-        shards, unless a checkpoint of the same or a later step has been committed.
+        shards, unless a checkpoint of a later step has been committed.
         """
+        listings = in_parallel(self.files, self.folders, self._storage.threads)
+        if not keep and all(MANIFEST in files and COMMITTING not in files for files in listings):
+            return {}
         self.refuse_newer_format()  # Its manifest may refer to any shard.
         good = [index for index, one in enumerate(self.checkpoints) if not one.problem]
         if not good:
-            return []
+            return {}
         kept = self.checkpoints[: good[keep - 1] + 1] if 0 < keep <= len(good) else self.checkpoints
+        newest = self.checkpoints[good[0]].step
+        old = [one.name for one in reversed(self.checkpoints[len(kept) :])]
+        abandoned = [name for name in self.folders if self.find(name) is None and step_of(name) < newest]
+        return self.unneeded([*old, *abandoned], kept)
+
+    def unneeded(self, folders: list[str], kept: list[Checkpoint]) -> dict[str, list[str]]:
+        """Return the files in these folders that the checkpoints in `kept` do not refer to."""
         needed = {path for one in kept if one.manifest for path in one.manifest.shards}
-        committed = {one.name for one in self.checkpoints}
-        spared = {one.name for one in kept}
-        spared |= {n for n in self.files.keys() - committed if step_of(n) > self.checkpoints[good[0]].step}
-        paths = [
-            f"{folder}/{file}"
-            for folder, files in sorted(self.files.items())
-            for file in files
-            if folder not in spared
-        ]
-        return sorted(set(paths) - needed, key=lambda path: (not path.endswith(MANIFEST), path))
-
-
-def _scan(storage: Storage, name: str) -> tuple[dict[str, int], bytes | None]:
-    """Return the sizes of ftkit's files in a folder, and the content of the manifest if there is one."""
-    files = {file: size for file, size in storage.list(name).items() if size is not None and is_ours(file)}
-    try:
-        return files, storage.read(f"{name}/{MANIFEST}") if MANIFEST in files else None
-    except FileNotFoundError:  # Retention has just deleted it.
-        return files, None
+        return {
+            name: [file for file in self.files(name) if f"{name}/{file}" not in needed] for name in folders
+        }
 
 
 def _newest_first(checkpoints: list[Checkpoint]) -> list[Checkpoint]:

@@ -35,6 +35,7 @@ PRIVATE_BYTES: Final = 1 << 20
 
 Such arrays, for example the states of random number generators, may differ between replicas.
 """
+_MADV_WIPEONFORK: Final = 18
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 Models = Mapping[str, Sequence[tuple[Leaf, torch.Tensor]]]
@@ -108,6 +109,7 @@ class Share:
         """The tensors that torch has modified in place between the creation of the share and their copy."""
         devices = {leaf.tensor.device for leaf in leaves if leaf.tensor.is_cuda}
         self._ready = {device: torch.cuda.current_stream(device).record_event() for device in devices}
+        self._memory: mmap.mmap | None = None
         self._buffer: torch.Tensor | None = None
         self._lock = threading.Lock()
 
@@ -135,7 +137,8 @@ class Share:
 
     def _copy(self, part: Part, source: torch.Tensor) -> None:
         if self._buffer is None:
-            self._buffer = allocate(self.nbytes)
+            self._memory = _allocate(self.nbytes)
+            self._buffer = torch.frombuffer(self._memory, dtype=torch.uint8)
         start, whole = part.start, whole_box(part.entry)
         for box in merge(part.chunks):
             piece = source[box.within(whole)]
@@ -162,18 +165,20 @@ class Share:
                 data = data[size:]
 
     def release(self) -> None:
-        """Free the staged copy."""
+        """Free the staged copy, even if a traceback still refers to it. No write may be in progress."""
         with self._lock:
-            self._buffer = None
+            if self._memory is not None:
+                self._memory.madvise(mmap.MADV_DONTNEED)
+            self._memory = self._buffer = None
 
 
-def allocate(nbytes: int) -> torch.Tensor:
+def _allocate(nbytes: int) -> mmap.mmap:
     """Allocate host memory that returns to the operating system when it is freed."""
     memory = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE)
     with suppress(AttributeError, OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)  # With small pages, page faults take longer than the copy.
-        memory.madvise(mmap.MADV_DONTFORK)  # A data loader's worker would keep the memory alive.
-    return torch.frombuffer(memory, dtype=torch.uint8)
+        memory.madvise(_MADV_WIPEONFORK)  # A data loader's forked worker would keep the pages alive.
+    return memory
 
 
 def copy(target: torch.Tensor, source: torch.Tensor) -> None:

@@ -31,7 +31,15 @@ PART_BYTES: Final = 5 << 20
 """The size of one part of an upload. The client buffers each part, and S3 accepts no smaller size."""
 
 _EXTRAS: Final = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
-_LASTING: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
+_LASTING: Final = (
+    errno.ENOSPC,
+    errno.EDQUOT,
+    errno.EFBIG,
+    errno.EROFS,
+    errno.ENOTDIR,
+    errno.EISDIR,
+    errno.EEXIST,
+)
 """The errors that an immediate retry would not fix."""
 
 
@@ -61,11 +69,24 @@ class Storage:
                 f"checkpoint_dir={self.url} has the unknown scheme {self._protocol!r}; use a path, or a URL "
                 "such as s3://bucket/run"
             ) from error
+        if self._protocol in _EXTRAS and re.match(r"\w+://[^/]*[:@]", self._url) and "arn:" not in self._url:
+            raise ConfigError(
+                f"checkpoint_dir={self.url} must not contain credentials or a server's address; set them as "
+                "the store's client expects, for example in AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL"
+            )
         self.is_local = issubclass(kind, LocalFileSystem)
         if self.is_local:  # The script may change its working directory later.
             self._url = kind._strip_protocol(self._url)
         self.threads = 4 if self.is_local else 12
         """The number of reads that are worth running at the same time."""
+
+    def writers(self, nbytes: int) -> int:
+        """Return how many files to write at the same time, given their total size.
+
+        On a disk, one thread writes while another waits for `fsync`. An object store is faster with more
+        uploads, but each upload buffers about three parts, which must stay below a tenth of the total.
+        """
+        return 2 if self.is_local else max(1, min(self.threads, nbytes // (40 * PART_BYTES)))
 
     @cached_property
     def _opened(self) -> tuple[Any, str]:
@@ -118,6 +139,8 @@ class Storage:
             except FileNotFoundError:
                 if self._protocol in _EXTRAS and not folder:
                     self._fs.ls(full.partition("/")[0])
+                elif self.is_local and not folder and os.path.lexists(full):
+                    raise OSError("it is a broken link, or a file disappeared during the listing") from None
                 return {}
             if not folder and [item["type"] for item in found if item["name"] == full] == ["file"]:
                 raise NotADirectoryError(errno.ENOTDIR, "it is a file and not a directory")

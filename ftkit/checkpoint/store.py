@@ -102,7 +102,7 @@ class CheckpointStore:
         try:
             if stage:  # Training may be waiting for the copy, so it comes before any request to the store.
                 share.stage()
-            base = Catalog(self._storage).newest_good()
+            base = Catalog(self._storage).latest_good()
             index = write_share(self._storage, name, share, base.manifest if base else None)
         finally:
             share.release()
@@ -126,10 +126,9 @@ class CheckpointStore:
 
     def is_committed(self, name: str) -> bool:
         """Return whether the manifest of a checkpoint has been written completely."""
-        files = self._storage.list(name)
-        return MANIFEST in files and (
-            COMMITTING not in files or Catalog(self._storage).find(name) is not None
-        )
+        catalog = Catalog(self._storage)
+        files = catalog.files(name)
+        return MANIFEST in files and (COMMITTING not in files or catalog.find(name) is not None)
 
     def commit(
         self,
@@ -192,13 +191,7 @@ class CheckpointStore:
 
         `allowed` is called before each deletion. If it returns False, nothing more is deleted.
         """
-        paths = Catalog(self._storage).expendable(keep)
-        for path in paths:
-            if not allowed():
-                return
-            self._storage.delete(path)
-        for folder in {path.partition("/")[0] for path in paths}:
-            self._storage.delete_if_empty(folder)
+        self._delete(Catalog(self._storage).expendable(keep), allowed)
 
     def discard(self, name: str) -> None:
         """Try to delete the files of an attempt that will not be committed. Never raise `StorageError`."""
@@ -206,12 +199,17 @@ class CheckpointStore:
         with suppress(StorageError):
             catalog = Catalog(self._storage)
             if catalog.find(name) is None:
-                needed = {path for one in catalog.checkpoints if one.manifest for path in one.manifest.shards}
-                # An incomplete manifest goes first, because it would count as damage without `COMMITTING`.
-                for file in sorted(catalog.files.get(name, ()), key=lambda file: file != MANIFEST):
-                    if f"{name}/{file}" not in needed:
-                        self._storage.delete(f"{name}/{file}")
-                self._storage.delete_if_empty(name)
+                self._delete(catalog.unneeded([name], catalog.checkpoints), lambda: True)
+
+    def _delete(self, files: dict[str, list[str]], allowed: Callable[[], bool]) -> None:
+        # All manifests go first, so an interruption leaves no checkpoint that lacks a shard.
+        paths = [f"{folder}/{file}" for folder, names in files.items() for file in names]
+        for path in sorted(paths, key=lambda path: not path.endswith(MANIFEST)):
+            if not allowed():
+                return
+            self._storage.delete(path)
+        for folder in files:
+            self._storage.delete_if_empty(folder)
 
     # -- reading -----------------------------------------------------------------------------------------
 

@@ -25,8 +25,6 @@ MIN_REUSE: Final = 1 / 32
 
 A reused shard cannot be deleted. Without this limit, a few constant bytes would keep a large file forever.
 """
-THREADS: Final = 2
-"""The number of shards that are written at once. One thread writes while the other waits for the store."""
 
 
 class _Staged(NamedTuple):
@@ -48,7 +46,9 @@ def write_share(storage: Storage, folder: str, share: Share, base: Manifest | No
             shards[old.shard] = base.shards[old.shard]
     prefix = f"{folder}/rank{share.rank}-writer{share.writer}"
     files = {f"{prefix}-{number}.safetensors": items for number, items in enumerate(_pack(new))}
-    written = in_parallel(lambda path: _write_shard(storage, path, files[path]), list(files), THREADS)
+    written = in_parallel(
+        lambda path: _write_shard(storage, path, files[path]), list(files), storage.writers(share.nbytes)
+    )
     for path, (shard, placed) in zip(files, written, strict=True):
         shards[path] = shard
         chunks += placed

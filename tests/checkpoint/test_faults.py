@@ -7,6 +7,7 @@ import resource
 import shutil
 import sys
 import traceback
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ import torch
 from fsspec.implementations.local import LocalFileSystem
 
 from ftkit.checkpoint import manifest as format_
+from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.storage import Storage
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointError, CheckpointTooNew, ConfigError, NoUsableCheckpoint, StorageError
@@ -62,7 +64,7 @@ def test_repeating_the_step_of_a_damaged_checkpoint_gives_a_good_one(store, tmp_
     again = save(store, weights(3), 3, writers=2)
     store.prune(1)
     same(resume(store), (3, weights(3)))
-    assert os.listdir(tmp_path) == [again.name]
+    assert [checkpoint.name for checkpoint in store.checkpoints()] == [again.name]
 
 
 def test_all_ranks_fall_back_if_one_finds_damage(store):
@@ -206,6 +208,14 @@ def test_two_processes_may_commit_the_same_checkpoint(store):
     same(resume(store), (1, weights(1)))
 
 
+def test_retention_spares_another_attempt_of_the_same_step(store):
+    """If two replicas that save the same step deleted each other's shards, no checkpoint would remain."""
+    pending = write(store, weights(1), 1)
+    save(store, weights(1), 1)
+    store.prune(1)
+    assert not store.commit(*pending).problem
+
+
 def test_a_newer_format_is_neither_skipped_nor_deleted(store, tmp_path):
     save(store, weights(1), 1)
     (tmp_path / save(store, weights(2), 2).name / "manifest.json").write_text('{"format": 2}')
@@ -290,8 +300,9 @@ def test_an_unreachable_store_is_retried_and_is_not_empty(store, monkeypatch):
 def test_a_new_directory_is_empty_but_a_file_is_an_error(tmp_path):
     assert CheckpointStore(tmp_path / "new" / "run").resume(pytest.fail) is None
     (tmp_path / "file").write_text("")
-    for path in ("file", "file/run"):
-        with pytest.raises(StorageError, match="directory"):
+    (tmp_path / "link").symlink_to(tmp_path / "not mounted")
+    for path in ("file", "file/run", "link"):
+        with pytest.raises(StorageError, match=r"directory|broken link"):
             CheckpointStore(tmp_path / path).checkpoints()
 
 
@@ -301,6 +312,19 @@ def test_an_unknown_scheme_or_a_missing_extra_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "gcsfs", None)
     with pytest.raises(ConfigError, match=r"ftkit\[gcs\]"):
         CheckpointStore("gs://bucket/run")
+
+
+def test_a_failed_write_frees_the_staged_copy(tmp_path):
+    def resident():
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+
+    (tmp_path / "step-000000001-a" / "rank0-writer0-0.safetensors").mkdir(parents=True)
+    share = Share({"weight": torch.ones(1).expand(16 << 20)})
+    share.stage()
+    staged = resident()
+    with pytest.raises(StorageError) as raised:
+        CheckpointStore(tmp_path).write("step-000000001-a", share)
+    assert resident() < staged - (48 << 20), raised
 
 
 def test_another_file_system_of_fsspec_works(tmp_path):

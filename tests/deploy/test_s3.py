@@ -1,0 +1,56 @@
+"""Checkpoints work on a real S3 server, SeaweedFS."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import fsspec
+import pytest
+
+from tests.deploy.programs import TOOLS, from_conda
+from tests.deploy.sandbox import Sandbox
+
+pytestmark = pytest.mark.deploy
+
+KEY, SECRET = "tester", "dummy-secret"
+
+
+def s3fs_folder():
+    """Install s3fs outside the environment, because its dependencies contradict the pinned versions."""
+    folder = TOOLS / f"s3fs-{fsspec.__version__}"
+    if not (folder / "s3fs").exists():
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", f"--target={folder}"]
+        subprocess.run([*pip, "s3fs>=2024.6", f"fsspec=={fsspec.__version__}"], check=True)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def box(tmp_path_factory):
+    """A sandbox with an S3 server, whose commands have the server's address and credentials."""
+    weed, packages, folder = from_conda("weed", "seaweedfs"), s3fs_folder(), tmp_path_factory.mktemp("s3")
+    credentials = [{"accessKey": KEY, "secretKey": SECRET}]
+    user = {"name": KEY, "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
+    (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
+    with Sandbox(folder) as box:
+        box.env = {name: value for name, value in box.env.items() if not name.startswith(("AWS_", "FSSPEC_"))}
+        addresses = ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
+        sizes = ["-master.volumeSizeLimitMB=256", "-volume.max=100"]
+        box.start("weed", weed, "server", f"-dir={folder}", *addresses, *sizes, "-s3", "-s3.config=s3.json")
+        box.env |= {
+            "AWS_ENDPOINT_URL": "http://127.0.0.1:8333",
+            "AWS_ACCESS_KEY_ID": KEY,
+            "AWS_SECRET_ACCESS_KEY": SECRET,
+            "AWS_DEFAULT_REGION": "us-east-1",
+            "AWS_EC2_METADATA_DISABLED": "true",
+            "AWS_CONFIG_FILE": "/dev/null",
+            "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
+            "PYTHONPATH": f"{Path(__file__).parents[2]}:{packages}",
+        }
+        yield box
+
+
+def test_the_store_works_on_s3(box):
+    cases = Path(__file__).with_name("s3_cases.py")
+    ran = box.run(sys.executable, "-m", "pytest", "--timeout=600", "--tb=short", "--durations=5", cases)
+    print(ran.stdout)
