@@ -65,6 +65,11 @@ class Member:
 
         The ranks report a switch only afterwards, so they may already be in the next quorum.
         """
+        self._planned: dict[int, Quorum] = {}
+        """All successors of `running` that were offered to the ranks, by quorum id.
+
+        The ranks may enter one of them just before a newer one replaces it as `following`.
+        """
         self._entered: ev.Entered | None = None
         self.want: ev.Want | None = None
         self.leaving = self.was_asked = False
@@ -199,13 +204,14 @@ class Member:
         """Record that the ranks are in this quorum, or are about to enter it."""
         self.running = self.last_quorum = quorum
         self.inside, self.first_version, self.following = quorum.after == 0, None, None
+        self._planned = {}
         self._heard = max(self._heard, quorum.id)
         self._over = {number: alone for number, alone in self._over.items() if number >= quorum.id}
 
     def _on_entered(self, event: ev.Entered) -> None:
         self._entered = event
-        if self.following is not None and self.following.id == event.quorum_id:
-            self._run(self.following)
+        if self.following is not None and event.quorum_id in self._planned:
+            self._run(self._planned[event.quorum_id])
         if self.running is not None and self.running.id == event.quorum_id:
             self.inside, self.first_version = True, event.version
 
@@ -232,9 +238,13 @@ class Member:
 
         The request asks for a quorum id above all ids that this member has seen. From the requested id, the
         other members also learn which ids are already taken.
+
+        The id of an aborted quorum counts as taken. A dying replica may write its abort after etcd has lost
+        its data, and that abort would end every quorum with a lower id.
         """
+        aborted = 0 if self.seen.abort is None else self.seen.abort.epoch
         want = self.want or ev.Want(version=self.first_version or FRESH)
-        self._heard = max(self._heard, quorum_id(self.seen), want.version.epoch)
+        self._heard = max(self._heard, quorum_id(self.seen), want.version.epoch, aborted)
         self.ticket = Ticket(
             replica_id=self.replica_id,
             incarnation=self.incarnation,
@@ -364,7 +374,7 @@ class Member:
         mine = quorum.names(self.replica_id, self.incarnation)
         if quorum.after == running.id:
             if (mine or self.leaving) and self._knows_all(quorum):
-                self.following = quorum
+                self.following = self._planned[quorum.id] = quorum
                 self._heard = max(self._heard, quorum.id)
                 self._offer(quorum)
         elif quorum.after == running.after and not self.inside:  # the others enter this quorum instead

@@ -166,9 +166,14 @@ class Checks:
         self._right(sources[0], plan)
 
     def compares(self, trainer: Process) -> None:
-        """Record the state that a member is about to compare with its peers."""
+        """Record the state that a member is about to compare with its peers.
+
+        A newcomer that must heal holds only its own initial model, which says nothing about the job's state.
+        """
         quorum, plan = trainer.rank.quorum, trainer.rank.plan
-        if quorum is not None and plan is not None and trainer.version == plan.version and trainer.state:
+        if quorum is None or plan is None or (plan.heals and trainer.rank.trains_since is None):
+            return
+        if trainer.version == plan.version and trainer.state:
             held = self.held.setdefault((quorum.id, quorum.seats), {})
             held.setdefault(trainer.name, {})[trainer.place] = trainer.state
 

@@ -397,6 +397,29 @@ def the_first_quorum_waits_without_limit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(quorum, "_wait_for_expected", lambda *_: quorum.Wait(reason="waiting"))
 
 
+def a_replaced_planned_quorum_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+    """The keeper knows only the newest planned quorum, although its ranks may have entered an older one."""
+    original = Member._on_entered
+
+    def on_entered(self: Member, event: ev.Entered) -> None:
+        self._planned = {} if self.following is None else {self.following.id: self.following}
+        original(self, event)
+
+    patch.setattr(Member, "_on_entered", on_entered)
+
+
+def quorum_ids_ignore_an_old_abort(patch: pytest.MonkeyPatch) -> None:
+    """A member requests a quorum id that an abort from before etcd's data loss already covers."""
+    original = Member._renew_ticket
+
+    def renew_ticket(self: Member) -> None:
+        abort, self.seen.abort = self.seen.abort, None
+        original(self)
+        self.seen.abort = abort
+
+    patch.setattr(Member, "_renew_ticket", renew_ticket)
+
+
 def several(draw: Callable[..., Schedule], **more: Any) -> Callable[[], Iterable[Schedule]]:
     """Draw schedules of one kind."""
     return lambda: (draw(seed, **more) for seed in range(MOST_SEEDS))
@@ -526,6 +549,8 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (any_abort_is_a_complaint, "I13", HANGS),
     (sections_are_ignored, "I13", HANGS),
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
+    (a_replaced_planned_quorum_is_forgotten, "planned", lambda: [draw_any(5044721)]),
+    (quorum_ids_ignore_an_old_abort, "I6", lambda: [draw_any(5050423)]),
 ]
 
 

@@ -46,6 +46,9 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
     "seed",
     [
         121,
+        5013276,
+        5044721,
+        5050423,
         30000265,
         30001484,
         30004075,
@@ -63,7 +66,8 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
     """Replay rare schedules that once broke an invariant.
 
     They cover keepers that are replaced in a planned change or after a long silence, replicas that are
-    excluded while suspended, and watches that lag for a long time.
+    excluded while suspended, watches that lag for a long time, a planned quorum that is replaced while the
+    ranks enter it, and an abort that is written after etcd has lost its data.
     """
     assert not run(draw_any(seed)).violation
 
