@@ -19,6 +19,7 @@ import torch
 
 from ftkit.compat.manager import DeprecatedManagerNames
 from ftkit.config import Settings
+from ftkit.core.goodput import Goodput
 from ftkit.core.model import Version
 from ftkit.errors import (
     ConfigError,
@@ -237,7 +238,8 @@ class Manager(DeprecatedManagerNames):
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.
 
-        `ftkit status` shows the name of the section.
+        `ftkit status` shows the name of the section. The time in a section named "data" is reported as
+        loading data, and the time in a section named "checkpoint" or "saving" as lost to checkpoints.
 
         The argument `timeout` replaces the usual limits of hang detection. The replica is killed after that
         many seconds without progress, and not before. Without the argument, the limit is ten times the
@@ -248,7 +250,7 @@ class Manager(DeprecatedManagerNames):
         Raises:
             ConfigError: the name is empty, or `timeout` is not a positive number.
         """
-        return section(self._engine.step.quorums.progress, name, timeout)
+        return section(self._engine.step.quorums.progress, self._engine.timer, name, timeout)
 
     # -- queries -----------------------------------------------------------------------------------
 
@@ -262,6 +264,15 @@ class Manager(DeprecatedManagerNames):
     def batches_committed(self) -> int:
         """Return the number of batches in the committed steps, counting one per replica and step."""
         return self._engine.step.batches_committed
+
+    def goodput(self) -> Goodput | None:
+        """Return the share of the job's time that went into committed steps, and the time lost by cause.
+
+        The result covers the whole job, including the time before this replica started. It is None until this
+        replica has committed two steps since it joined. The call needs no communication.
+        """
+        totals = self._engine.step.meter.totals()
+        return None if totals is None else totals.goodput()
 
     @property
     def quorum_id(self) -> int:

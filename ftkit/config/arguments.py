@@ -57,5 +57,6 @@ class SettingArguments(TypedDict, total=False):
     checkpoint_interval: float | str | None
     """A number of seconds, or a duration such as "10m"."""
     checkpoint_keep: int | None
+    drain_stragglers: bool | None
     keeper_log: str | None
     stats_interval: float | None

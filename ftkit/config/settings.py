@@ -260,6 +260,12 @@ class Settings(DeprecatedSettingsNames):
         "write a checkpoint when the last one is this old; 0: never", values.seconds(), 600.0
     )
     checkpoint_keep: int = _setting("number of checkpoints to keep; 0: all", values.whole(0), 3)
+    drain_stragglers: bool = _setting(
+        "drain a consistently slow replica if the job is faster without it, never below `min_replicas`",
+        values.read_bool,
+        False,
+        shown="false",
+    )
     keeper_log: str = _setting("lowest log level of the keeper", values.one_of(*values.LEVELS), "WARNING")
     stats_interval: float = _setting(
         "time between two publications of a member's stats; longer in jobs of more than 5 replica groups",

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
 from ftkit.errors import EtcdAuthError
 from ftkit.etcd.keys import KINDS, JobKeys, Stats
@@ -41,6 +42,7 @@ class Job:
     quorum: Quorum | None = None
     abort: Abort | None = None
     finished: Finished | None = None
+    spent: Totals | None = None
     broken: list[str] = field(default_factory=list)
     """Keys that could not be read, each with the reason."""
     others: list[str] = field(default_factory=list)

@@ -17,9 +17,11 @@ from __future__ import annotations
 
 import msgspec
 
+from ftkit.core.goodput import Goodput
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Policy, Quorum, Seat, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, standing_ticket
+from ftkit.core.stragglers import Straggler
 from ftkit.dashboard.job import Job
 from ftkit.etcd.keys import Stats
 from ftkit.groups.store import host_of
@@ -60,8 +62,13 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     time: float | None = None
     """The Unix time at which the group published the metrics below."""
     steps_per_s: float | None = None
+    data_s: float | None = None
+    """The mean seconds per step spent on loading data. The next three fields split the rest of the step."""
     compute_s: float | None = None
     wait_s: float | None = None
+    recovery_s: float | None = None
+    straggler: Straggler | None = None
+    """How slow the group is, if it is consistently slower than the others."""
     bytes_healed: int | None = None
     inner_steps: int | None = None
     """The number of local optimizer steps in DiLoCo or LocalSGD.
@@ -104,6 +111,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     requests: tuple[str, ...]
     """The operators' requests to drain or evict a replica that the replica has not acknowledged yet."""
     broken: tuple[str, ...]
+    goodput: Goodput | None = None
+    """How the job has used its time, or None before its second step."""
 
 
 class Report(Summary, frozen=True, kw_only=True):
@@ -190,7 +199,16 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
         ),
         requests=tuple(f"{c.what} {c.replica_id}" for _, c in sorted(job.control.items())),
         broken=tuple(job.broken),
+        goodput=_goodput(job, state, wall),
     )
+
+
+def _goodput(job: Job, state: str, wall: float) -> Goodput | None:
+    """Return the job's goodput, which keeps falling while live replicas commit no steps."""
+    if job.spent is None:
+        return None
+    is_idle = state in ("waiting", "stalled") and job.spent.end != "finished"
+    return job.spent.goodput(round(max(0.0, wall - job.spent.time), 3) if is_idle else 0.0)
 
 
 def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
@@ -334,6 +352,7 @@ def _member(
     state, note = _standing(
         job, view, replica_id, inside=seat is not None, heals=heals is not None, full=full
     )
+    has_times = bool(stats.data_s or stats.compute_s or stats.wait_s)
     return Member(
         replica_id=replica_id,
         state=state,
@@ -348,8 +367,11 @@ def _member(
         behind=stats.behind,
         time=stats.time or None,
         steps_per_s=stats.steps_per_s if stats.time else None,
-        compute_s=stats.compute_s or None,
-        wait_s=stats.wait_s or None,
+        data_s=stats.data_s if has_times else None,
+        compute_s=stats.compute_s if has_times else None,
+        wait_s=stats.wait_s if has_times else None,
+        recovery_s=stats.recovery_s if has_times else None,
+        straggler=stats.straggler,
         bytes_healed=stats.bytes_healed if stats.time else None,
         inner_steps=stats.inner_steps or None,
         inner_steps_per_s=stats.inner_steps_per_s or None,
@@ -404,7 +426,8 @@ def remark(member: Member) -> str:
     """Combine all remarks about a member into one string."""
     heals = f"heals from {', '.join(member.heals_from[:8])}" if member.heals_from else ""
     section = f"in section {member.section!r}" if member.section else ""
-    return "; ".join(filter(None, (heals, section, member.behind, member.note)))
+    slow = "" if member.straggler is None else f"straggler: {member.straggler}"
+    return "; ".join(filter(None, (heals, slow, section, member.behind, member.note)))
 
 
 def _drift(stats: Stats) -> str:

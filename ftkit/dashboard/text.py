@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from ftkit.core.goodput import describe
 from ftkit.dashboard.report import Member, Report, Summary, remark
 
 TEXT = 400
@@ -89,6 +90,8 @@ def render(report: Report) -> str:
     lines = [headline(report, report.time)]
     if report.reason:
         lines.append(f"  {report.reason}")
+    if report.goodput is not None:
+        lines.append(f"  {describe(report.goodput)}")
     if report.members:
         num = sum(m.live for m in report.members)
         lines.append(
@@ -123,8 +126,10 @@ def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, 
         "round" if local else "step": [known(m.step) for m in members],
         "inner steps": [known(m.inner_steps) for m in members],
         "inner/s" if local else "steps/s": ["-" if r is None else f"{r:.2f}" for r in rates],
+        "data": [_milliseconds(m.data_s) for m in members],
         "compute": [_milliseconds(m.compute_s) for m in members],
         "wait": [_milliseconds(m.wait_s) for m in members],
+        "recovery": [_milliseconds(m.recovery_s) for m in members],
         "healed": [size(m.bytes_healed) if m.bytes_healed else "-" for m in members],
         "reported": [ago(now, m.time) for m in members],
         "address": [m.address or "-" for m in members],

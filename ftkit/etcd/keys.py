@@ -8,7 +8,9 @@ from typing import Any
 import msgspec
 
 from ftkit.core.events import Section
+from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
+from ftkit.core.stragglers import Straggler
 
 logger = logging.getLogger(__name__)
 
@@ -40,12 +42,16 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     phase: str = ""
     steps_per_s: float = 0.0
     """The step rate since the previous publication."""
-    compute_s: float = 0.0
-    """The mean compute time per committed step since the previous publication.
+    data_s: float = 0.0
+    """The mean time per step that was spent on loading data since the previous publication.
 
-    `wait_s` is the mean waiting time over the same steps.
+    The next three fields hold the time spent on computing, on waiting for peers, and on recovery.
     """
+    compute_s: float = 0.0
     wait_s: float = 0.0
+    recovery_s: float = 0.0
+    straggler: Straggler | None = None
+    """How slow this replica is, if it is consistently slower than the others."""
     bytes_healed: int = 0
     inner_steps: int = 0
     """The number of local optimizer steps with LocalSGD or DiLoCo.
@@ -80,6 +86,7 @@ KINDS: dict[str, type] = {
     "control": Control,
     "finished": Finished,
     "stats": Stats,
+    "spent": Totals,
 }
 """The class into which a value from etcd is decoded, by the first part of its key.
 
@@ -111,6 +118,7 @@ class JobKeys:
         self.timeline = self.prefix + "timeline/"
         self.stats = self.prefix + "stats/"
         self.sizes = self.prefix + "sizes/"
+        self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.
 
     def member_of(self, replica_id: str) -> str:
         """Return the key of a member's record."""

@@ -19,6 +19,7 @@ import msgspec
 
 from ftkit import errors
 from ftkit.core import events as ev
+from ftkit.core.goodput import Totals
 from ftkit.core.hang import Verdict
 from ftkit.core.model import FRESH
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdNoSpace, FtkitError, GroupOver, KeeperError
@@ -29,17 +30,18 @@ from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import Admission, Admitted, own_config
 from ftkit.keeper.core_driver import CoreDriver
 from ftkit.keeper.etcd_space import SpaceWarner
+from ftkit.keeper.goodput_key import GoodputKey
 from ftkit.keeper.hangs import HangMonitor
 from ftkit.keeper.job_size import JobSize
 from ftkit.keeper.liveness import LivenessMonitor
 from ftkit.keeper.news import Herald
 from ftkit.keeper.processes import pid_space
-from ftkit.keeper.progress import ProgressReader, RankProgress
+from ftkit.keeper.progress import ProgressReader, RankProgress, StepPhase
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
 from ftkit.keeper.reachability import Reachability
 from ftkit.keeper.replica_group import ReplicaGroup
 from ftkit.keeper.stack_requests import StackRequests
-from ftkit.keeper.stats import StallClock, StatsSchedule, derive, describe_behind
+from ftkit.keeper.stats import StallClock, StatsSchedule, StepTimes, derive, describe_behind
 from transport.net import Peer
 
 logger = logging.getLogger(__name__)
@@ -104,6 +106,8 @@ class Keeper:
         self._herald = Herald(*request.launch)
         self._stats = StatsSchedule(settings.stats_interval)
         self._space = SpaceWarner(etcd)
+        self._times = StepTimes()
+        self._goodput = GoodputKey(etcd, self._keys)
         self._stall = StallClock(settings.timeout)
         self._hangs = HangMonitor(settings)
         self._speaks = False
@@ -201,6 +205,7 @@ class Keeper:
         if self._is_member and self._group.goodbye() is None:
             time.sleep(_RECOVERY_S)
         self._core.close()
+        self._goodput.close(self._last_totals())
         self._etcd.close()
         if self._progress is not None:
             self._progress.close()
@@ -224,6 +229,8 @@ class Keeper:
         if isinstance(effect, ev.Offer):
             self._group.offered()
             self._reach.offered(effect)
+            if self._totals() is None:
+                self._goodput.read(lambda totals: self._soon(self._tell_stored, totals))
             self._speaks = effect.quorum.seats[0].replica_id == self._name
             self._herald.formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.seats))
         elif isinstance(effect, ev.Waiting):
@@ -317,6 +324,8 @@ class Keeper:
             self._group.moved(rank, message)
             if self._group.complete:
                 self._core.announce(self._group.ready().record)
+        elif isinstance(message, msg.Timings):
+            self._times.hear(message)
         elif isinstance(message, ev.Goodbye):
             self._group.goodbyes[rank] = message
             if not message.planned:
@@ -408,14 +417,36 @@ class Keeper:
             first.section_name if now - first.since >= HEARTBEAT_S else ""
         )  # Short ones are not worth a write.
         self._stats.resize(self._core.num_members, is_first=self._speaks)
-        last = self._stats.due(first, (*news, bool(hang)), (bool(stalled_s), section), now)
+        is_straggler = self._times.latest is not None and self._times.latest.straggler is not None
+        totals = self._totals() if self._speaks else None
+        # While the group waits for a quorum, the stored totals must include its last step.
+        routine = (bool(stalled_s), section, is_straggler, totals and first.phase is StepPhase.WAITING)
+        last = self._stats.due(first, (*news, bool(hang)), routine, now)
         if last is not None:
             ranks = [self._read_progress(rank) for rank in range(self._settings.group_world_size)]
             behind = describe_behind(ranks, self._stopped, now)
-            stats = derive(self._name, self._incarnation, *last, first, behind)
+            stats = self._times.add_to(derive(self._name, self._incarnation, *last, first, behind), now)
             self._core.writer.submit(
                 msgspec.structs.replace(stats, section=section, stalled_s=stalled_s, hang=hang)
             )
+            if totals is not None:
+                self._goodput.write(totals)
+
+    def _totals(self) -> Totals | None:
+        return None if self._times.latest is None else self._times.latest.totals
+
+    def _last_totals(self) -> Totals | None:
+        """Return the goodput totals that this group must store as it exits, if any."""
+        totals, goodbye = self._totals(), self._group.goodbye()
+        if totals is not None and goodbye is not None and goodbye.finished:
+            return msgspec.structs.replace(totals, end="finished")
+        if totals is None or not self._speaks:
+            return None
+        return msgspec.structs.replace(totals, end="left") if self._core.leaves else totals
+
+    def _tell_stored(self, totals: Totals) -> None:
+        run = self._group.hellos[0].run
+        self._tell_all(msg.Stored(totals, run.id or str(run.launched or "")))
 
     # -- the group ends ----------------------------------------------------------------------------
 
@@ -515,7 +546,7 @@ class Keeper:
         finished = isinstance(event, ev.Goodbye) and event.finished
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
         asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.leaves
-        self._herald.ends(event.version.step, finished=finished, asked=asked)
+        self._herald.ends(event.version.step, finished=finished, asked=asked, totals=self._totals())
         self._loop.call_later(self._settings.takeover_after, self._give_up)
         self._core.feed_now(event)
 

@@ -15,7 +15,9 @@ import msgspec
 
 from ftkit.config import Settings
 from ftkit.core.events import RankEffect, RankEvent
+from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, Run
+from ftkit.core.stragglers import Straggler
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -117,6 +119,30 @@ class Size(msgspec.Struct, frozen=True, tag="size"):
     replicas: int
 
 
+class Timings(msgspec.Struct, frozen=True, tag="timings"):
+    """Rank 0's report on its step times since it started. It is sent a few times per second at most."""
+
+    committed: int
+    """The number of committed steps, or of rounds with local training."""
+    committed_at: float
+    """The monotonic time of the last commit."""
+    steps: int
+    """The number of optimizer steps that `seconds` covers."""
+    seconds: tuple[float, float, float, float]
+    """The time spent on loading data, computing, waiting for peers and recovering."""
+    straggler: Straggler | None
+    """How slow this group is, if it is a straggler."""
+    totals: Totals | None
+    """How the job has used its time, if the rank knows that."""
+
+
+class Stored(msgspec.Struct, frozen=True, tag="stored"):
+    """The job's goodput totals from etcd, and a text that identifies the run of the receiving group."""
+
+    totals: Totals
+    run: str
+
+
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
     """The keeper's notice to a rank that the group has become a member of the job."""
 
@@ -156,5 +182,5 @@ class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
     """The keeper's notice to a rank that the group's exit is recorded in etcd and the keeper is exiting."""
 
 
-ToKeeper: TypeAlias = Hello | Moved | Size | RankEvent
-ToRank: TypeAlias = Welcome | RankEffect | Heartbeat | Refused | Gone
+ToKeeper: TypeAlias = Hello | Moved | Size | Timings | RankEvent
+ToRank: TypeAlias = Welcome | Stored | RankEffect | Heartbeat | Refused | Gone

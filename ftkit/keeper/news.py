@@ -12,6 +12,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from ftkit.core.goodput import Totals
+
 _MOST_NAMES = 8
 _LONGEST = 1000
 """The maximum length, in characters, of the text that says why a group waits.
@@ -59,6 +61,8 @@ class Ends(msgspec.Struct, frozen=True, tag="ends"):
     """Whether the group declared training complete. Only one group does so."""
     asked: bool = False
     """Whether a signal or an operator asked the group to leave."""
+    totals: Totals | None = None
+    """How the job had used its time by then, if the group knew that."""
 
 
 class EtcdAnswers(msgspec.Struct, frozen=True, tag="etcd"):
@@ -95,9 +99,9 @@ class Herald:
         """Report that the group has committed a step in a new quorum."""
         self.tell(Trains(self._group, step, self.unit))
 
-    def ends(self, step: int, *, finished: bool, asked: bool) -> None:
+    def ends(self, step: int, *, finished: bool, asked: bool, totals: Totals | None) -> None:
         """Report that the group is exiting, and its last step."""
-        self.tell(Ends(self._group, max(0, step), finished, asked))
+        self.tell(Ends(self._group, max(0, step), finished, asked, totals))
 
     def tell(self, news: News) -> None:
         """Write a message to the pipe. Drop it if the pipe has no reader or is full."""

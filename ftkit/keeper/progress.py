@@ -24,7 +24,7 @@ from ftkit.keeper.robust_mutex import SIZE, RobustMutex
 logger = logging.getLogger(__name__)
 
 _SLOT = 256
-_RECORD = struct.Struct("<Qqqiidqddqqqq?id48sQ")
+_RECORD = struct.Struct("<Qqqiidqqqqq?id48sQ")
 """The binary layout of one `RankProgress` in shared memory.
 
 The write counter `mark` is stored twice, at the start and at the end. If a reader sees two different
@@ -62,9 +62,6 @@ class RankProgress(msgspec.Struct):
 
     These steps are counted separately, because the manager counts only the synchronizations between replicas.
     """
-    compute_s: float = 0.0
-    """The total compute time of all committed steps. `wait_s` is their total waiting time."""
-    wait_s: float = 0.0
     bytes_healed: int = 0
     committed: int = 0
     drifted: int = 0

@@ -9,7 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence, Set
 
+import msgspec
+
 from ftkit.etcd.keys import Stats
+from ftkit.keeper.messages import Timings
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 FOLLOW_UP_S = 2.0
@@ -45,8 +48,6 @@ def derive(
         committed=after.committed,
         phase=after.phase.name.lower(),
         steps_per_s=steps / passed_s if passed_s > 0 else 0.0,
-        compute_s=(after.compute_s - before.compute_s) / steps if steps else 0.0,
-        wait_s=(after.wait_s - before.wait_s) / steps if steps else 0.0,
         bytes_healed=after.bytes_healed,
         inner_steps=after.inner_steps,
         inner_steps_per_s=inner / passed_s if passed_s > 0 else 0.0,
@@ -54,6 +55,41 @@ def derive(
         drifted=after.drifted,
         drifted_at=after.drifted_at,
     )
+
+
+class StepTimes:
+    """Computes a group's step rate and mean step times from the reports of its rank 0."""
+
+    def __init__(self) -> None:
+        self.latest: Timings | None = None
+        self._before: Timings | None = None
+        """The report that was the latest when the means were last computed."""
+        self._means: dict[str, float] = {}
+
+    def hear(self, timings: Timings) -> None:
+        """Remember a report. The first one only marks the start, because it includes the startup."""
+        self.latest, self._before = timings, self._before or timings
+
+    def add_to(self, stats: Stats, now: float) -> Stats:
+        """Return `stats` with the means over the steps since the previous call.
+
+        A step may be longer than the time between two calls. The previous means are then kept, and the step
+        rate falls only once that step is overdue.
+        """
+        latest, before = self.latest, self._before
+        if latest is None or before is None:
+            return stats
+        if (steps := latest.steps - before.steps) > 0:
+            names = ("data_s", "compute_s", "wait_s", "recovery_s")
+            parts = zip(names, latest.seconds, before.seconds, strict=True)
+            self._means = {name: round((new - old) / steps, 6) for name, new, old in parts}
+            passed_s = max(latest.committed_at - before.committed_at, 1e-6)
+            self._means["steps_per_s"] = (latest.committed - before.committed) / passed_s
+            self._before = latest
+        means = dict(self._means)
+        if means and steps <= 0:
+            means["steps_per_s"] = min(means["steps_per_s"], 1 / max(now - latest.committed_at, 1e-6))
+        return msgspec.structs.replace(stats, straggler=latest.straggler, **means)
 
 
 def describe_behind(ranks: Sequence[RankProgress | None], stopped: Set[int], now: float) -> str:

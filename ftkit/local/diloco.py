@@ -12,7 +12,7 @@ import copy
 import logging
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import TracebackType
 from typing import Any
 
@@ -21,6 +21,7 @@ from torch import nn
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.optimizer import Scheduler, step_schedule
+from ftkit.algorithms.torch_inside import ModuleHook
 from ftkit.data.dealer import Dealer
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
@@ -31,6 +32,7 @@ from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.state import can_be_sent, reshard
+from ftkit.runtime.timer import Use
 
 logger = logging.getLogger(__name__)
 
@@ -128,6 +130,10 @@ class DiLoCo:
         self._dealer = Dealer(manager.replica_id, len(fragments), self._wait_for_round)
         self._round = FragmentRound(self._global, self._schedule, self._dealer, bucket=bucket, codec=codec)
         self._peers = self._engine.train_locally(self._dealer)
+        self._timer, self._meter = self._engine.timer, self._engine.step.meter
+        self._meter.train_locally(holds_up=fragment_sync_delay is not None)
+        self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
+        """The modules whose forward pass shows that the script has fetched a batch."""
         self._round_thread = RoundThread(self._peers, self._round, num_fragments=len(fragments))
         self._rounds: Handover[Place] = self._round_thread.handover
         self.last_round = self._round.place(manager.version)
@@ -189,8 +195,10 @@ class DiLoCo:
             raise
         self._adopt()
         self._global.take_rest()
+        self._engine.start_timer()
         self._hooks = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._inner]
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))
+        self._hooks += [m.register_forward_pre_hook(ModuleHook(self._before_forward)) for m in self._timed]
         return self
 
     def __exit__(
@@ -213,9 +221,14 @@ class DiLoCo:
     def _trained(self) -> list[torch.Tensor]:
         return [p for group in self._groups() for p in group["params"]]
 
+    def _before_forward(self, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            self._timer.close_gap()
+
     def _before_step(self, *_: object) -> None:
         if self._rounds.state is State.COPYING:
-            self._rounds.wait_copied()
+            with self._waiting():
+                self._rounds.wait_copied()
             self._round_thread.check()
 
     def _after_step(self, *_: object) -> None:
@@ -223,9 +236,15 @@ class DiLoCo:
         self._round.since += 1
         self._dealer.end_step()
         self._peers.note_inner_step()
+        self._meter.end_inner_step()
         self._follow_schedule()
         if self._rounds.end_step() or self._round.since >= self._due:
             self._look_in()
+        self._timer.open_gap()
+
+    def _waiting(self) -> AbstractContextManager[None]:
+        """Return a context manager that reports its block as a wait for the peers or for a quorum."""
+        return self._timer.spend(Use.WAIT if self._rounds.in_quorum else Use.QUORUM)
 
     @property
     def _done(self) -> int:
@@ -287,7 +306,8 @@ class DiLoCo:
                 waits = self._waits and self._round.since >= self._merge_at and not rounds.failed
                 if not (waits or late):
                     return
-                rounds.wait()
+                with self._waiting():
+                    rounds.wait()
             elif self._round.since < self._due and not rounds.wanted and not blocked:
                 return
             elif rounds.in_quorum:
@@ -298,7 +318,8 @@ class DiLoCo:
                 else:
                     self._offer()
             elif late:
-                rounds.wait()
+                with self._waiting():
+                    rounds.wait()
             else:
                 return
 

@@ -11,6 +11,7 @@ import time
 import uuid
 
 from ftkit.core import events as ev
+from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, Record, Seat, number_by_time
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperAddress, KeeperClient
@@ -32,6 +33,7 @@ class LoneKeeper(KeeperClient):
     def connect(self, address: KeeperAddress) -> None:
         """Admit this replica group to a job of its own."""
         self._on_message(msg.Welcome(job_token=uuid.uuid4().hex))
+        self._on_message(msg.Stored(Totals(), run=""))
         # so that the rank never waits to hear from etcd
         self._on_message(msg.Heartbeat(etcd_age_s=-math.inf))
 

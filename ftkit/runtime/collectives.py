@@ -28,6 +28,7 @@ from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.quantized import Codec
 from ftkit.groups.recut import Part
 from ftkit.groups.work import in_stream_order
+from ftkit.runtime.timer import StepTimer
 
 logger = logging.getLogger(__name__)
 
@@ -130,10 +131,16 @@ class Collective:
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the result is available; return False if the step has failed."""
-        if not self.held:
-            self.owner.collect([self])
-        if self._future is not None or not self.handed_out:
-            self._get_future().wait()
+        if self.held and self.handed_out and self._future is None:
+            return not self.owner.failed
+        waiting = self.owner.timer.begin_wait()
+        try:
+            if not self.held:
+                self.owner.collect([self])
+            if self._future is not None or not self.handed_out:
+                self._get_future().wait()
+        finally:
+            self.owner.timer.end_wait(waiting)
         return not self.owner.failed
 
     def get_future(self) -> Future[torch.Tensor]:
@@ -165,7 +172,11 @@ class Collectives:
     """The queue of the current step's all-reduces, which every replica starts in the same order."""
 
     def __init__(
-        self, launch: Launch, on_error: Callable[[Exception], None], gate: Gate = lambda current: True
+        self,
+        launch: Launch,
+        on_error: Callable[[Exception], None],
+        gate: Gate = lambda current: True,
+        timer: StepTimer | None = None,
     ) -> None:
         """Create the queue.
 
@@ -178,6 +189,8 @@ class Collectives:
         self._launch = launch
         self._on_error = on_error
         self._gate = gate
+        self.timer = timer or StepTimer()
+        """The timer that records how long the script is blocked in all-reduces."""
         self.opened = False
         """Whether the ranks of this replica group have agreed to give averaged gradients to the script.
 
@@ -230,6 +243,16 @@ class Collectives:
         For the last bucket of a backward pass, this call blocks until all buckets are reduced. The caller
         would wait next anyway. Waiting here is cheaper than a callback from another thread.
         """
+        waiting = self.timer.begin_wait()
+        try:
+            self._enqueue(call)
+            if call.last:
+                self._collect_held()
+        finally:
+            self.timer.end_wait(waiting)
+        return call
+
+    def _enqueue(self, call: Collective) -> None:
         with self.lock:
             self.num_begun += 1
             if self.failed:
@@ -240,9 +263,6 @@ class Collectives:
                     self._start(call)
                 elif call.tensor.is_cuda:  # it will start from another thread, hence on another stream
                     call.filled = torch.cuda.current_stream(call.tensor.device).record_event()
-        if call.last:
-            self._collect_held()
-        return call
 
     def collect(self, calls: list[Collective]) -> None:
         """Wait for the given all-reduces and release their results; failures go to `on_error`."""

@@ -11,9 +11,10 @@ from contextlib import ExitStack, suppress
 
 from ftkit.runtime.progress import ProgressReporter
 from ftkit.runtime.sections import section
+from ftkit.runtime.timer import StepTimer
 
 
-def mark_compilations(progress: ProgressReporter, opened: ExitStack) -> None:
+def mark_compilations(progress: ProgressReporter, timer: StepTimer, opened: ExitStack) -> None:
     """Ask `torch.compile` to report when each compilation starts and ends.
 
     Closing `opened` removes the callbacks.
@@ -24,7 +25,7 @@ def mark_compilations(progress: ProgressReporter, opened: ExitStack) -> None:
     running = opened.enter_context(ExitStack())
 
     def start(*_: object) -> None:
-        running.enter_context(section(progress, "compilation", None))
+        running.enter_context(section(progress, timer, "compilation", None))
 
     def end(*_: object) -> None:
         running.close()

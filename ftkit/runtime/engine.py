@@ -37,6 +37,7 @@ from ftkit.runtime.connections import Connections, told_by_each
 from ftkit.runtime.exit_code import has_run_to_its_end, running_script
 from ftkit.runtime.healing import Healer
 from ftkit.runtime.hooks import Hook, Hooks
+from ftkit.runtime.loading import time_loaders
 from ftkit.runtime.mailbox import Mailbox
 from ftkit.runtime.objects import Stateful, StateObjects
 from ftkit.runtime.optimizer_state import parameters_of, prepare_optimizer_state
@@ -167,6 +168,7 @@ class Engine:
             timeline=self.timeline,
         )
         opened.callback(quorums.progress.close)
+        self.timer = quorums.timer
         self.step = TrainingStep(quorums)
         self.passes = self.step.passes
         """The record of the current step's forward and backward passes."""
@@ -240,6 +242,7 @@ class Engine:
         self.refuse_in_local_training()
         if not self.step.started:
             self.join()
+            self.timer.close_gap()
         if self.step.start():
             if not self.settings.alone:
                 self.step.batch_check.start(self._models, data_is_healed=bool(self._streams))
@@ -253,11 +256,18 @@ class Engine:
         """
         self.refuse_in_local_training()
         self._join_job()
+        if not self.timer.thread:
+            self.start_timer()
         self.passes.updates.close()
         self.step.join()
         if self.state.received:
             self.state.received = self.saves = False
             self.heals.call()
+
+    def start_timer(self) -> None:
+        """Start measuring the step times of the calling thread, which must be the training thread."""
+        self.timer.start(by_rounds=self.peers is not None)
+        time_loaders(self.timer, self.opened)
 
     def _join_job(self) -> None:
         if not self.joined:
@@ -267,7 +277,7 @@ class Engine:
             self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
             welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
             self.step.quorums.progress.open(welcome.progress_file, self.settings.group_rank)
-            mark_compilations(self.step.quorums.progress, self.opened)
+            mark_compilations(self.step.quorums.progress, self.timer, self.opened)
             self.connections.connect_group(self.bootstrap.group_store)
             self.joined = True
         if self.step.committing:
@@ -459,6 +469,7 @@ class Engine:
         self.step.finish(error)
         if error is None:
             self.commits.call()
+        self.timer.open_gap()
 
     def finish_update(self) -> None:
         """Mark the current step as finished, without waiting for further optimizers.

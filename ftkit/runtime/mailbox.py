@@ -52,6 +52,7 @@ class Mailbox:
         Quorums that this rank did not accept count too.
         """
         self.welcome: msg.Welcome | None = None
+        self.stored: msg.Stored | None = None
         self.fatal: BaseException | None = None
         """The error with which this rank must exit."""
         self.untold_since: float | None = None
@@ -102,6 +103,8 @@ class Mailbox:
                     self._last_word = time.monotonic() - message.etcd_age_s
             elif isinstance(message, msg.Welcome):
                 self.welcome = message
+            elif isinstance(message, msg.Stored):
+                self.stored = message
             elif isinstance(message, msg.Refused):
                 error = getattr(errors, message.error, FtkitError)(message.message)
                 if isinstance(error, Overtaken):

@@ -11,6 +11,7 @@ from typing import Protocol
 
 import torch
 
+from ftkit.runtime.timer import StepTimer
 from ftkit.runtime.turns import Turns
 from ftkit.runtime.updates import Updates
 
@@ -46,8 +47,9 @@ class Passes:
     attributes, but only this class assigns them.
     """
 
-    def __init__(self) -> None:
-        """Create a record without any wrappers."""
+    def __init__(self, timer: StepTimer | None = None) -> None:
+        """Create a record without any wrappers. It tells `timer` when the script may fetch a batch."""
+        self.timer = timer or StepTimer()
         self.step = 0
         """A counter that grows each time this rank begins a step.
 
@@ -182,6 +184,7 @@ class Passes:
     def begin_forward(self, *, accumulates: bool) -> None:
         """Record a training forward pass; `accumulates` means that the script has disabled averaging."""
         self.num_forwards += 1
+        self.timer.close_gap()
         self.by_hand = accumulates
 
     def begin_backward(self, *, accumulates: bool) -> None:
@@ -192,6 +195,7 @@ class Passes:
     def end_backward(self) -> None:
         """Record that the backward pass of a forward pass is complete."""
         self.num_ended += 1
+        self.timer.open_gap()
 
     def skip_gradients(self) -> None:
         """Record that this step only votes and computes no gradients."""

@@ -21,8 +21,6 @@ class ProgressReporter:
         """Create a reporter that does not write yet."""
         self._writer: ProgressWriter | None = None
         self._now = RankProgress(since=time.monotonic())
-        self._phase_began = self._now.since
-        self._compute_s = self._wait_s = 0.0
 
     def open(self, path: str, rank: int) -> None:
         """Start writing to the keeper's progress file."""
@@ -30,16 +28,8 @@ class ProgressReporter:
 
     def mark(self, phase: StepPhase) -> None:
         """Record that the step has entered `phase`."""
-        self._enter(phase)
+        self._now.phase = phase
         self._go_on()
-
-    def _enter(self, phase: StepPhase) -> None:
-        now = time.monotonic()
-        if self._now.phase == StepPhase.COMPUTE:
-            self._compute_s += now - self._phase_began
-        else:
-            self._wait_s += now - self._phase_began
-        self._now.phase, self._phase_began = phase, now
 
     def return_to_script(self) -> None:
         """Record that the script's own code is running again, after a wait for the other replicas.
@@ -47,7 +37,7 @@ class ProgressReporter:
         The script may not have begun a step yet.
         """
         if self._now.phase not in (StepPhase.COMPUTE, StepPhase.VOTING):
-            self._enter(StepPhase.COMPUTE)
+            self._now.phase = StepPhase.COMPUTE
             self._go_on()
 
     def pending(self, num: int, *, blocked: bool = False) -> None:
@@ -87,8 +77,7 @@ class ProgressReporter:
         """Record that a step was committed."""
         self._now.version = version
         self._now.committed += 1
-        self._enter(StepPhase.COMPUTE)
-        self._now.compute_s, self._now.wait_s = self._compute_s, self._wait_s
+        self._now.phase = StepPhase.COMPUTE
         self._go_on()
 
     def healed(self, num_bytes: int, version: Version) -> None:

@@ -39,6 +39,7 @@ from ftkit.runtime.healing import Healer
 from ftkit.runtime.mailbox import Mailbox
 from ftkit.runtime.progress import ProgressReporter
 from ftkit.runtime.telemetry import Timeline
+from ftkit.runtime.timer import StepTimer, Use
 
 logger = logging.getLogger(__name__)
 
@@ -99,10 +100,15 @@ class Quorums:
             patience_s=patience_s(settings),
         )
         self._keeper = keeper
+        self.tell_keeper = keeper.send
         self.mailbox = mailbox
         self.connections = connections
         self.healer = healer
         self.progress = ProgressReporter()
+        self.timer = StepTimer()
+        self._salvage_wait_s = 0.0
+        self.before_goodbye: Callable[[], None] = lambda: None
+        """A callback that runs before the keeper is told that this rank exits."""
         self._timeline = timeline
         self.digest = healer.digest
         self.driving = threading.RLock()
@@ -275,7 +281,11 @@ class Quorums:
             if rank.phase is Phase.OUT:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
-                self._ask(until)
+                began = time.monotonic()
+                with self.timer.spend(Use.QUORUM):
+                    self._ask(until)
+                if until is not None:
+                    self._salvage_wait_s += time.monotonic() - began
             elif rank.phase is Phase.MEETING:
                 self._meet(can_resume)
             elif rank.phase is Phase.COMPARING and until is None:
@@ -288,6 +298,11 @@ class Quorums:
                 break
         if until is None:
             self.progress.return_to_script()
+
+    def take_salvage_wait(self) -> float:
+        """Return how long the salvager has waited for quorums since the previous call, in seconds."""
+        seconds, self._salvage_wait_s = self._salvage_wait_s, 0.0
+        return seconds
 
     def agree(self, *, can_salvage: bool = False) -> bool:
         """Exchange status with the other ranks of this replica group, so that all of them act alike.
@@ -391,7 +406,8 @@ class Quorums:
         self.blocked_since = time.monotonic()
         quorum = self.rank.quorum
         try:
-            yield
+            with self.timer.spend(Use.REGROUP):
+                yield
         except (GroupError, HealError) as error:
             # A joining replica has lost nothing: the training members only left their quorum differently than
             # planned.
@@ -538,6 +554,7 @@ class Quorums:
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
+        self.before_goodbye()
         version, since = self.rank.version, self.rank.trains_since or 0
         self._keeper.send(
             ev.Goodbye(how=how, version=version, planned=planned, finished=finished, trains_since=since)

@@ -9,10 +9,16 @@ from typing import cast
 from ftkit.config import values
 from ftkit.errors import ConfigError
 from ftkit.runtime.progress import ProgressReporter
+from ftkit.runtime.timer import StepTimer, Use
+
+_USES = {"data": Use.DATA, "checkpoint": Use.CHECKPOINT, "saving": Use.CHECKPOINT}
+"""The names of the sections whose time does not count as computing."""
 
 
 @contextmanager
-def section(progress: ProgressReporter, name: str, timeout: float | str | None) -> Iterator[None]:
+def section(
+    progress: ProgressReporter, timer: StepTimer, name: str, timeout: float | str | None
+) -> Iterator[None]:
     """Mark the `with` block as a named phase of the script, with its own time limit.
 
     The sidecar process then does not mistake the slow phase for a hang. See `Manager.section`.
@@ -26,6 +32,7 @@ def section(progress: ProgressReporter, name: str, timeout: float | str | None) 
         raise ConfigError(f"the timeout of section {name!r} is invalid: {error}") from None
     progress.enter_section(name.encode(), limit)
     try:
-        yield
+        with timer.spend(_USES.get(name, Use.COMPUTE)):
+            yield
     finally:
         progress.enter_section(*outer)

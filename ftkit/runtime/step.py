@@ -24,6 +24,7 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.batch_check import SLOTS, BatchCheck
 from ftkit.runtime.collectives import Collective, Collectives
 from ftkit.runtime.connections import first_line
+from ftkit.runtime.meter import Meter
 from ftkit.runtime.passes import Passes
 from ftkit.runtime.quorums import LAST_WORD_S, Quorums
 from ftkit.runtime.salvager import Salvager
@@ -54,7 +55,9 @@ class TrainingStep:
         """The id of the quorum (the set of replicas) with which the latest step began."""
         self.cuts_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
-        self.passes = Passes()
+        self._timer = quorums.timer
+        self.meter = Meter(quorums, self.share, self.leave)
+        self.passes = Passes(self._timer)
         self.batch_check = BatchCheck()
         self.signalled = ""
         """The name of the signal that asks this process to leave the job.
@@ -91,7 +94,7 @@ class TrainingStep:
         """
         self._weight: float | None = None
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
-        self.collectives = Collectives(self._launch, self.fail, self._gate)
+        self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self._mailbox.on_abort = lambda message: self.abort(
             message.quorum_id, message.why, left_out=message.left_out
@@ -301,11 +304,14 @@ class TrainingStep:
         if self._owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
             return None
         self._connections.votes.reduced = self.collectives.num_begun if self.started else 0
+        waiting = self._timer.begin_wait()
         try:
             answer = question(self._connections.votes)
         except GroupError as error:
             self.fail(error, quorum_id=0 if self.quorums.quorum is None else self.quorums.quorum.id)
             return None
+        finally:
+            self._timer.end_wait(waiting)
         self._bound = before or binds
         return answer
 
@@ -409,20 +415,34 @@ class TrainingStep:
         If the result is True, the caller must apply the optimizer update.
         """
         self._progress.mark(StepPhase.VOTING)
-        self._end_reductions()
-        self.started = False
-        self.rank.loop.end(self.passes.turns.following)
-        committed = False
-        if self.rank.phase is Phase.COMPUTING:  # Otherwise salvaging the step has failed.
-            reduced = self._cast()
-            committed = self.rank.conclude(self._agree(self.rank.count(reduced and reduced[:-SLOTS])))
-            if committed and reduced:
-                self.batch_check.compare(reduced[-SLOTS:], self._replica_rank())
+        waiting = self._timer.begin_wait()
+        try:
+            self._end_reductions()
+            self.started = False
+            self.rank.loop.end(self.passes.turns.following)
+            # In any other phase, salvaging the step has failed.
+            committed = self.rank.phase is Phase.COMPUTING and self._decide()
+        finally:
+            self._timer.end_wait(waiting)
         self.batch_check.end_step()
         if not committed:
+            self.meter.discard()
             why = self.rank.error or self.rank.failed
             self.quorums.record("failed_step", why=why)
             self.quorums.warn_of_discarded_step()
+        return committed
+
+    def _decide(self) -> bool:
+        """Vote with the other replicas and within this group, and return whether the step is committed."""
+        times = self.meter.ballot()
+        reduced = self._cast(times)
+        end = 0 if reduced is None else len(reduced) - len(times)
+        outcome = self.rank.count(reduced and reduced[: end - SLOTS])
+        agreed = self._agree(outcome + self.meter.group_words())
+        committed = self.rank.conclude(agreed[: len(outcome)])
+        if committed and reduced:
+            self.batch_check.compare(reduced[end - SLOTS : end], self._replica_rank())
+            self.meter.commit(times, reduced[end:], agreed[len(outcome) :])
         return committed
 
     def _replica_rank(self) -> int:
@@ -441,11 +461,11 @@ class TrainingStep:
         self._computing = False
         self._salvager.wait_idle()
 
-    def _cast(self) -> list[int] | None:
+    def _cast(self, times: list[int]) -> list[int] | None:
         """Send this rank's vote on the step, and return the combined votes of all replicas.
 
         A vote is a list of integers, and the lists are all-reduced with MAX. Return None if the step had
-        already failed, or if the exchange fails.
+        already failed, or if the exchange fails. `times` is appended to the vote, and does not affect it.
         """
         rank = self.rank
         if rank.error or self.collectives.failed:
@@ -456,7 +476,7 @@ class TrainingStep:
             digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
             ready, taken = self.quorums.enterable(), self.passes.taken
             ballot = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=taken)
-            ballot += self.batch_check.ballot(self._replica_rank())
+            ballot += self.batch_check.ballot(self._replica_rank()) + times
             self._connections.votes.reduced = self.collectives.num_begun
             reduced = self._connections.votes.highest(ballot)
         except GroupError as error:

@@ -30,6 +30,9 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     * `salvaged`: the surviving replicas redo the step's all-reduce.
     * `commit`: the first step of a quorum was committed.
     * `failed_step`: a step was not committed.
+    * `straggler` and `straggler_recovered`: the replica `replica_id` is consistently slower than the others,
+      or is not any more. The details `slowdown`, `cost` and `cause` are those of `Straggler`.
+    * `straggler_drained`: the replica `replica_id` leaves the job because of `drain_stragglers`.
     * `left`: this replica has left the job.
     """
 

@@ -29,7 +29,7 @@ def lose_next_vote(manager: ftkit.Manager) -> None:
 
     def lose(values: list[int], **options: object) -> list[int]:
         found = highest(values, **options)
-        if len(values) == 11 + SLOTS:  # the vote itself
+        if len(values) >= 11 + SLOTS:  # the vote itself
             votes.highest = highest
             raise GroupError("the answer is lost")
         return found

@@ -221,7 +221,7 @@ def memory() -> Iterator[str]:
 class TestProgress:
     def test_any_keeper_can_read_a_ranks_progress(self, memory: str):
         first, writer = ProgressReader(memory), ProgressWriter(memory, 1)
-        noted = RankProgress(0, Version(2, 7), StepPhase.COMPUTE, 1, 0.25, 2, 1.5, 0.5, 9, 7, 4, 5)
+        noted = RankProgress(0, Version(2, 7), StepPhase.COMPUTE, 1, 0.25, 2, 9, 7, 4, 5)
         writer.write(noted)
         assert noted.mark == 1
         assert first.read(1) == noted
@@ -253,12 +253,10 @@ class TestProgress:
         return (time.perf_counter() - begun) / 100
 
     def test_stats_are_averaged_over_the_steps_since_the_last_report(self):
-        before = RankProgress(mark=1, committed=10, compute_s=5.0, wait_s=1.0)
-        after = RankProgress(
-            mark=9, version=Version(3, 20), phase=StepPhase.VOTING, committed=20, compute_s=7.0, wait_s=2.0
-        )
+        before = RankProgress(mark=1, committed=10)
+        after = RankProgress(mark=9, version=Version(3, 20), phase=StepPhase.VOTING, committed=20)
         stats = derive("a", "i", before, 4.0, after)
-        assert (stats.steps_per_s, stats.compute_s, stats.wait_s) == (2.5, 0.2, 0.1)
+        assert stats.steps_per_s == 2.5
         assert (stats.epoch, stats.step, stats.committed, stats.phase) == (3, 20, 20, "voting")
 
     def test_the_rank_for_which_its_group_waits_is_named(self):

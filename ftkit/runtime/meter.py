@@ -1,0 +1,219 @@
+"""Turn one rank's step times into the job's goodput and its stragglers, and report them to the keeper.
+
+The replicas exchange their numbers with every eighth commit vote, so no collective is added. The decisions
+are made in `core/goodput.py` and `core/stragglers.py`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from ftkit.core.goodput import NUM_WORDS, Disruption, Ledger, Totals
+from ftkit.core.model import Quorum
+from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, Member, OwnTimes, Straggler, read_window
+from ftkit.keeper import messages as msg
+from ftkit.runtime.quorums import Quorums
+from ftkit.runtime.timer import Use
+
+logger = logging.getLogger(__name__)
+
+REPORT_S = 0.25
+"""The seconds between two regular reports to the keeper."""
+_FIRST_EXCHANGE = 2
+"""The vote of a quorum with the first exchange. Only then do the totals include the change of quorum."""
+
+
+class Meter:
+    """Accounts for the time of each committed step.
+
+    With LocalSGD or DiLoCo, a step is a round. The training thread then calls `end_inner_step`, and the round
+    thread calls the other methods.
+    """
+
+    def __init__(self, quorums: Quorums, share: Callable[[], float], leave: Callable[[str], None]) -> None:
+        """Create the meter.
+
+        `share` returns this replica's weight in the step's averages. `leave` makes the replica leave the job.
+        """
+        self._quorums, self._share, self._leave = quorums, share, leave
+        self._settings, self._timer = quorums.settings, quorums.timer
+        self._ledger, self._own = Ledger(), OwnTimes()
+        self._detector, self._policy = Detector(), DrainPolicy()
+        self._inner: deque[list[float]] | None = None
+        """The times of the inner steps since the last round, or None without local training."""
+        self._quorum: Quorum | None = None
+        """The quorum that has committed the last step."""
+        self._change: Disruption | None = None
+        """How the quorum has changed before the last step, or None if it has not."""
+        self._rank_share = 0.0
+        """This replica group's share of all ranks in the quorum."""
+        self._channel: object = None
+        self._num_votes = 0
+        """The number of votes on `_channel`, which is the same on all members."""
+        self._is_agreed = False
+        """Whether the totals are the job's. After a heal, they are outdated until the next exchange."""
+        self._committed = self._steps = 0
+        self._data_s = self._compute_s = self._wait_s = self._recovery_s = 0.0
+        self._committed_at = self._report_at = 0.0
+        quorums.before_goodbye = self._report
+
+    def train_locally(self, *, holds_up: bool) -> None:
+        """Switch to local training. `holds_up` says whether the replicas wait for a slower one."""
+        self._inner, self._detector.holds_up = deque(), holds_up
+
+    def totals(self) -> Totals | None:
+        """Return how the job has used its time, or None if this replica does not know that yet."""
+        if not self._is_agreed or self._quorum is None:
+            return None
+        committed_at = time.time() - (time.monotonic() - self._committed_at)
+        return self._ledger.totals(self._quorum.id, self._stored_run(), committed_at)
+
+    def _stored_run(self) -> str:
+        stored = self._quorums.mailbox.stored
+        return "" if stored is None else stored.run
+
+    # -- the vote ------------------------------------------------------------------------------------
+
+    def ballot(self) -> list[int]:
+        """Return the integers to send with the next commit vote. Most votes need none."""
+        quorums = self._quorums
+        votes = quorums.connections.votes
+        if votes is not self._channel:
+            self._channel, self._num_votes = votes, 0
+        self._num_votes = num = self._num_votes + 1
+        if num % WINDOW != _FIRST_EXCHANGE and (self._inner is None or num < _FIRST_EXCHANGE):
+            return []
+        quorum, plan = quorums.rank.quorum, quorums.rank.plan
+        assert quorum is not None, "a vote needs a quorum"
+        assert plan is not None, "the rendezvous has made a plan"
+        drains = self._settings.drain_stragglers and self._detector.holds_up and not quorums.rank.leaving
+        share = max(self._share(), self._rank_share)
+        own = self._own.words(
+            plan.replica_rank, len(quorum.seats), share=share, veto=not drains or self._policy.objects
+        )
+        return self._ledger.words(votes.rank) + own
+
+    def group_words(self) -> list[int]:
+        """Return this rank's loading time and own time in microseconds, for a MAX all-reduce in its group."""
+        if self._inner is not None or self._settings.group_world_size == 1:
+            return []
+        data_s, compute_s = self._timer.own()
+        return [int(data_s * 1e6), int((data_s + compute_s) * 1e6)]
+
+    def commit(self, sent: Sequence[int], reduced: Sequence[int], of_group: Sequence[int]) -> None:
+        """Count a step that the vote has committed.
+
+        `sent` is the result of `ballot`. `reduced` and `of_group` are the all-reduced results of `ballot` and
+        of `group_words`.
+        """
+        rank, inner = self._quorums.rank, self._inner
+        quorum, previous, self._change = rank.quorum, self._change, None
+        assert quorum is not None, "a step was voted on"
+        if quorum is not self._quorum:
+            self._enter(quorum)
+        elif sent:
+            self._exchange(sent, reduced, quorum)
+        change, size = self._change, 1
+        if inner is None:
+            spent, now = self._timer.take(), self._timer.since
+        else:  # The wait for a round ends after that round's vote, so it is counted with the next round.
+            size, change, now = len(inner), change or previous, time.monotonic()
+            steps = [inner.popleft() for _ in range(size)]
+            spent = [sum(step[use] for step in steps) for use in Use]
+        data_s, compute_s, wait_s, checkpoint_s, quorum_s, regroup_s, discarded_s = spent
+        work_s, recovery_s = data_s + compute_s + wait_s, quorum_s + regroup_s + discarded_s
+        if of_group:  # A group is as slow as its slowest rank.
+            own_s = min(of_group[1] / 1e6, work_s)
+            data_s = min(of_group[0] / 1e6, own_s)
+            compute_s, wait_s = own_s - data_s, work_s - own_s
+        if change is not None or recovery_s:
+            failed, joined, *_ = change or Disruption(failed=True)
+            hidden_s = self._quorums.take_salvage_wait()
+            change = Disruption(failed or discarded_s > 0, joined, quorum_s, regroup_s, discarded_s, hidden_s)
+            self._report_at = 0.0
+        elif inner is None:
+            self._own.add(data_s + compute_s, data_s, work_s)
+        if lost_s := self._ledger.add(rank.version.step + 1, work_s, checkpoint_s, change, size):
+            lost_s = min(lost_s, wait_s)  # The replica has waited for a failed or a new peer.
+        if not self._ledger.is_open and (stored := self._quorums.mailbox.stored) is not None:
+            self._ledger.open(stored.totals, stored.run, time.time())
+        self._committed += 1
+        self._steps += size
+        self._data_s += data_s
+        self._compute_s += compute_s
+        self._wait_s += wait_s - lost_s
+        self._recovery_s += recovery_s + lost_s
+        self._committed_at = now
+        if now >= self._report_at:
+            self._report()
+
+    def discard(self) -> None:
+        """Count an attempt that was not committed. A failed round does not interrupt local training."""
+        if self._inner is None:
+            self._timer.discard()
+
+    def end_inner_step(self) -> None:
+        """Count one optimizer step of LocalSGD or DiLoCo."""
+        assert self._inner is not None, "the replica trains locally"
+        spent = self._timer.take()
+        own_s = spent[Use.DATA] + spent[Use.COMPUTE]
+        self._own.add(own_s, spent[Use.DATA], own_s + spent[Use.WAIT])
+        self._inner.append(spent)
+
+    def _enter(self, quorum: Quorum) -> None:
+        """Note the first committed step of a quorum."""
+        before = set() if self._quorum is None else {seat[:2] for seat in self._quorum.seats}
+        members = {seat[:2] for seat in quorum.seats}
+        failed = not quorum.after and not before < members
+        self._quorum, self._change = quorum, Disruption(failed, joined=not members <= before)
+        offer = self._quorums.offers.get(quorum.id)
+        num_ranks = 0 if offer is None else sum(len(record.transports) for record in offer.records.values())
+        self._rank_share = self._settings.group_world_size / max(num_ranks, len(members))
+        plan = self._quorums.rank.plan
+        self._is_agreed = self._is_agreed and plan is not None and not plan.heals
+        self._own = OwnTimes()
+        self._detector.keep(quorum.seats)
+        self._policy.restart()
+
+    def _exchange(self, sent: Sequence[int], reduced: Sequence[int], quorum: Quorum) -> None:
+        self._ledger.adopt(sent, reduced[:NUM_WORDS])
+        if self._ledger.is_open and not self._is_agreed:
+            self._is_agreed, self._report_at = True, 0.0
+        window = read_window(reduced[NUM_WORDS:], quorum.seats)
+        if window is None:
+            return
+        self._own, detector, before = OwnTimes(), self._detector, self._detector.named
+        detector.add(window)
+        if detector.named is not before:
+            for member in sorted(detector.named.keys() - before.keys()):
+                self._announce("straggler", member, detector.named[member], "is a straggler: it is %s")
+            for member in sorted(before.keys() - detector.named.keys()):
+                self._announce("straggler_recovered", member, before[member], "is no longer %s")
+        drained = self._policy.add(window, len(quorum.seats) - self._settings.min_replicas)
+        for member in drained:
+            found = detector.measure(member, drained)
+            self._announce("straggler_drained", member, found, "is drained (drain_stragglers): it is %s")
+            if member[0] == self._settings.replica_id and self._settings.group_rank == 0:
+                self._leave("drained as a straggler")
+
+    def _announce(self, kind: str, member: Member, found: Straggler, text: str) -> None:
+        """Record an event on every rank. Only the straggler and the quorum's first member also log it."""
+        name, settings = member[0], self._settings
+        self._quorums.record(kind, replica_id=name, **msgspec.structs.asdict(found))
+        self._report_at = 0.0
+        if settings.group_rank == 0 and settings.replica_id in (name, self._quorums.members()[0]):
+            logger.warning("%s %s", name, text % found)
+
+    def _report(self) -> None:
+        self._report_at = self._committed_at + REPORT_S
+        if self._settings.group_rank == 0 and self._steps:
+            named = self._detector.named.items()
+            times = (self._data_s, self._compute_s, self._wait_s, self._recovery_s)
+            found = next((its for (name, _), its in named if name == self._settings.replica_id), None)
+            counts = (self._committed, self._committed_at, self._steps)
+            self._quorums.tell_keeper(msg.Timings(*counts, times, found, self.totals()))
