@@ -83,6 +83,7 @@ def test_the_totals_survive_the_first_member_and_then_all_replicas(paced):
     before = wait_for_status(
         c, lambda s: s.goodput and s.goodput.lost_s["checkpoints"], "a checkpoint"
     ).goodput
+    c.wait(lambda: len(second.commits()) > 12, "the replicas to agree on the totals again")
     first.signal(signal.SIGKILL)
     wait_for_status(c, lambda s: s.goodput.idle_s > 0.5, "the job to be idle")
     first = c.start("a")
