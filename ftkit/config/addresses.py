@@ -10,8 +10,11 @@ import dataclasses
 import ipaddress
 import itertools
 import logging
+import queue
 import socket
-from collections.abc import Iterable, Iterator
+import threading
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -24,6 +27,7 @@ logger = logging.getLogger(__name__)
 LOOPBACK = "127.0.0.1"
 GLOO_INTERFACES = "GLOO_SOCKET_IFNAME"
 """torch's variable that lists the network interfaces for gloo."""
+_HEAD_START_S = 0.5
 
 
 class Address(NamedTuple):
@@ -86,10 +90,10 @@ class AddressRule:
         ]
         if all(values.is_loopback(host) for host, _ in hosts):  # This includes an embedded etcd.
             return LOOPBACK
-        address = next(_sources(hosts), None)
+        address = _source(hosts)
         if address is None and not values.is_loopback(current) and is_assigned(current):
             return current  # DNS or the route may be down for a moment.
-        address = address or next(_sources([("192.0.2.1", 9)]), None)  # This finds the default route.
+        address = address or _source([("192.0.2.1", 9)])  # This finds the default route.
         if address is None and not current:
             logger.warning(
                 "no network interface has a route to etcd (%s), so this process listens only on 127.0.0.1",
@@ -170,12 +174,27 @@ def _no_match(what: str) -> str:
     return f"the host {socket.gethostname()} has no {what}; it has {', '.join(listed)}"
 
 
-def _sources(hosts: Iterable[tuple[str, int]]) -> Iterator[str]:
-    """Yield the local address from which this host reaches each of `hosts`, except on loopback."""
-    for host, port in hosts:
-        address = _local_address(host, port)
-        if address is not None and not values.is_loopback(address):
-            yield address
+def _source(hosts: Sequence[tuple[str, int]]) -> str | None:
+    """Return the local address from which this host reaches the first of `hosts`, except on loopback.
+
+    The lookups overlap, because DNS may take many seconds to fail for a server that has been removed.
+    """
+    answers: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+
+    def look_up(host: str, port: int) -> None:
+        answers.put(_local_address(host, port))
+
+    waiting = 0
+    for number, target in enumerate(hosts, 1):
+        threading.Thread(target=look_up, args=target, daemon=True).start()
+        waiting += 1
+        with suppress(queue.Empty):
+            while waiting:
+                address = answers.get(timeout=_HEAD_START_S if number < len(hosts) else None)
+                waiting -= 1
+                if address is not None and not values.is_loopback(address):
+                    return address
+    return None
 
 
 def _local_address(host: str, port: int) -> str | None:

@@ -225,6 +225,17 @@ def test_metrics_of_an_earlier_incarnation_are_not_shown() -> None:
     assert describe(found).members[0].step == 50
 
 
+def test_the_status_shows_each_address_without_its_token_and_a_missing_connection() -> None:
+    stores = {"t0": "10.1.0.1:4000#key", "t1": "[fd00::2]:4000#key"}
+    members = [Record(replica_id=name, incarnation="i", rendezvous=store) for name, store in stores.items()]
+    apart = Ticket(replica_id="t1", incarnation="i", epoch=1, unreached=("t0",))
+    found = describe(job(members, tickets={"t1": apart}))
+    assert [m.address for m in found.members] == ["10.1.0.1", "fd00::2"]
+    assert "fd00::2" in render(found)
+    assert "has no working connection with t0" in render(found)
+    assert "key" not in repr(found)
+
+
 def test_the_text_of_an_empty_job_says_so() -> None:
     assert render(describe(Job("j"))) == "job j: empty\n  no replica group has joined job j yet"
 
