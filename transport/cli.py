@@ -24,6 +24,7 @@ from typing import Final
 from urllib.parse import quote
 
 from transport.bar import Bar, megabytes
+from transport.durations import seconds_of
 from transport.errors import TransportError
 
 VARIABLE: Final = "TRANSPORT_TOKEN"
@@ -37,6 +38,12 @@ examples:
 
 The token comes from --token-file or from the variable TRANSPORT_TOKEN. Otherwise `serve` generates it.
 """
+
+
+def duration(text: str) -> float:
+    """Parse a flag that is a number of seconds or a duration with units."""
+    seconds = seconds_of(text.strip())
+    return float(text) if seconds is None else seconds
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -78,10 +85,10 @@ def build_parser() -> argparse.ArgumentParser:
     fetch.add_argument("--streams", type=int, default=4, help="total number of connections (default 4)")
     fetch.add_argument(
         "--timeout",
-        type=float,
+        type=duration,
         default=3600.0,
         metavar="S",
-        help="time limit for the whole fetch, in seconds",
+        help="time limit for the whole fetch, in seconds or with a unit, such as 10m",
     )
     for each in (serve, fetch):
         each.add_argument("--token-file", metavar="FILE", help="file with the token, or - for standard input")

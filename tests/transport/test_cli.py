@@ -279,3 +279,18 @@ def test_a_terminal_gets_a_bar_and_a_log_gets_lines() -> None:
     assert "100 %, 4.0 MiB of 4.0 MiB, 1.0 MiB/s, 2 sources" in screen.getvalue()
     assert screen.getvalue().endswith("\n")
     assert log.getvalue() == ""  # The fetch ended before the first line was due.
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("5", 5), ("5s", 5), ("500ms", 0.5), ("1h30m", 5400)])
+def test_the_time_limit_of_a_fetch_may_have_a_unit(
+    text: str, seconds: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits = []
+
+    def fetch(*_: object, deadline_s: float, **__: object) -> None:
+        limits.append(deadline_s)
+        raise TransportTimeout("too slow")
+
+    monkeypatch.setattr("transport.joiner.download.download", fetch)
+    assert main(["fetch", "http://127.0.0.1:1", "-o", str(tmp_path / "out"), "--timeout", text]) == 1
+    assert limits == [seconds]
