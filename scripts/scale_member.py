@@ -157,7 +157,7 @@ class Simulated:
         self.crowd.tell(trouble=f"{self.name}: {error}")
 
     def _publish(self) -> None:
-        """Publish statistics every 10 seconds, as real keepers do."""
+        """Publish statistics every 10 seconds, which is more often than the keepers of a large job do."""
         self.crowd.loop.call_later(10.0, self._publish)
         self._steps += 200
         now = RankProgress(1, self.rank.version, StepPhase.COMPUTE, committed=self._steps)

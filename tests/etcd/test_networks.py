@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import codecs
 import contextlib
 import json
@@ -32,6 +33,14 @@ pytestmark = pytest.mark.slow
 
 FAR = Weather(delay_s=0.25)
 DEFAULT_TTL = 5
+
+
+class Network(Proxy):
+    """A proxy whose delay also applies to the TCP handshake, as on a real network."""
+
+    async def _serve(self, *connection):
+        await asyncio.sleep(2 * self._weather.delay_s)
+        await super()._serve(*connection)
 
 
 def findings(capsys, *flags):
@@ -79,7 +88,7 @@ def assert_survives(lease, fault):
 
 def test_a_distant_etcd_with_tls_and_a_user_can_be_reached(secure):
     cluster, login = secure
-    with Proxy(*cluster.endpoints) as proxy:
+    with Network(*cluster.endpoints) as proxy:
         proxy.set(FAR)
         # The launcher's check has a time limit that is no longer than the round trip.
         with Etcd(EtcdSettings(endpoints=proxy.urls, timeout_s=0.5, **login)) as etcd:
@@ -88,7 +97,7 @@ def test_a_distant_etcd_with_tls_and_a_user_can_be_reached(secure):
 
 @pytest.mark.extended
 def test_a_job_and_its_tools_work_with_a_distant_etcd(tmp_path, certificates, job, start):
-    with secured(tmp_path, certificates, 3) as (cluster, login), Proxy(*cluster.endpoints) as proxy:
+    with secured(tmp_path, certificates, 3) as (cluster, login), Network(*cluster.endpoints) as proxy:
         proxy.set(FAR)
         flags = ("--etcd", ",".join(proxy.urls), "--etcd-ca-cert", login["ca_cert"], "--etcd-user", "me:pw")
         flags += ("--job", job)
@@ -114,7 +123,7 @@ def test_a_job_and_its_tools_work_with_a_distant_etcd(tmp_path, certificates, jo
 @pytest.mark.parametrize("lost", ["own follower", "own leader", "other leader"])
 def test_a_server_that_vanishes_does_not_cost_the_lease(tmp_path, certificates, lost, is_far):
     """A suspended server neither answers nor resets its connections, like a container that was killed."""
-    with secured(tmp_path, certificates, 3) as (cluster, login), Proxy(*cluster.endpoints) as proxy:
+    with secured(tmp_path, certificates, 3) as (cluster, login), Network(*cluster.endpoints) as proxy:
         with Etcd(EtcdSettings(endpoints=cluster.endpoints, **login)) as etcd:
             leader = [server.is_leader for server in etcd.status()].index(True)
         # With "other leader", the lost server is the next one that the client tries.
