@@ -70,7 +70,7 @@ chaos: $(STAMP)
 	@$(BIN)/python -m pytest -m long $(ARGS)
 
 soak: $(STAMP)
-	@$(BIN)/python scripts/chaos.py --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
+	@$(BIN)/python scripts/chaos.py --default-settings --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
 newest:
 	rm -rf .venv-newest

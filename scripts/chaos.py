@@ -6,7 +6,7 @@
     python scripts/chaos.py --faults kill,etcd-wipe --every 3   inject only these kinds
     python scripts/chaos.py --etcd-servers 3                    also lose a server, the leader or a majority
     python scripts/chaos.py --kinds                             list the kinds of faults
-    make soak MINUTES=30                                        run a long soak test
+    make soak MINUTES=30                                        run a long test with the default settings
 
 The script starts an etcd and replica groups that run train_lm.py. Each group has its own `ftkit launch`, as
 it would on its own host. Faults begin after a fault-free period that measures the baseline speed. At the end,
@@ -25,6 +25,7 @@ from pathlib import Path
 import msgspec
 
 from ftkit.cli.chaos import add_plan, as_lines
+from ftkit.config import Settings
 from ftkit.errors import ConfigError
 from ftkit.lab.chaos.job import ChaosJob, trainer
 from ftkit.lab.chaos.report import as_bars, as_text
@@ -59,21 +60,27 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--calm", type=float, metavar="S", help="fault-free seconds at the start (default: 5 to 30)")
     add("--min-replicas", type=int, default=1, help="fewest groups that may commit (default: 1)")
     add("--step-time", type=float, default=0.1, metavar="S", help="minimum step duration (default: 0.1)")
-    add("--lease-ttl", type=int, default=2, metavar="S", help="lease TTL in seconds (default: 2)")
+    add("--default-settings", action="store_true", help="use ftkit's default time limits, not shorter ones")
+    add("--lease-ttl", type=int, metavar="S", help="lease TTL in seconds (default: 2)")
     add("--etcd-servers", type=int, default=1, metavar="N", help="etcd cluster size, 1 or 3 (default: 1)")
     add("--etcd-auth", action="store_true", help="enable etcd authentication; tokens expire after 2 s")
-    add("--max-pause", type=float, default=30.0, metavar="S", help="longest pause allowed (default: 30)")
-    add("--patience", type=float, default=90.0, metavar="S", help="longest recovery allowed (default: 90)")
+    add("--max-pause", type=float, metavar="S", help="longest pause allowed (default: 1.5 × `timeout`)")
+    add("--patience", type=float, metavar="S", help="longest recovery allowed (default: 4.5 × `timeout`)")
     add("--min-goodput", type=float, default=0.0, metavar="G", help="fail below this goodput (default: 0)")
     add("--out", type=Path, metavar="DIR", help="folder for the logs (default: a temporary folder)")
     add("--plan", action="store_true", help="print the plan and exit")
     add("--json", action="store_true", help="print one JSON object; progress goes to stderr")
-    return parser.parse_args(argv)
+    args = parser.parse_args(argv)
+    limits = Settings.resolve({}) if args.default_settings else Setup(folder=Path(), script=())
+    args.timeout = limits.timeout
+    usual = {"lease_ttl": limits.lease_ttl, "max_pause": 1.5 * args.timeout, "patience": 4.5 * args.timeout}
+    vars(args).update({name: value for name, value in usual.items() if getattr(args, name) is None})
+    return args
 
 
 def wanted(args: argparse.Namespace) -> list[str]:
     """Return the fault kinds to inject. Skip unsupported kinds, or raise if one was requested by name."""
-    chosen = args.faults or [kind for kind in ALL if kind not in ASKED_FOR]
+    chosen = args.faults or [kind for kind in ALL if kind not in (*ASKED_FOR, "kill-in-save")]
     no_machines = missing() if set(chosen) & set(PARTITIONS) else ""
     found = []
     for kind in chosen:
@@ -83,6 +90,8 @@ def wanted(args: argparse.Namespace) -> list[str]:
         if kind in (NOT_LOCAL if args.sync_every else LOCAL):
             what = "does not apply to" if args.sync_every else "needs"
             reason = f"{kind} {what} local training (--sync-every)"
+        if kind == "kill-in-save" and len(set(args.nproc_per_group)) > 1:
+            reason = f"{kind} needs groups of one size, because otherwise not every group writes"
         if args.faults and reason:
             raise ConfigError(reason)
         if kind in PARTITIONS and reason:
@@ -133,6 +142,7 @@ def main(argv: list[str] | None = None) -> int:
     if len(args.nproc_per_group) not in (1, args.groups):
         raise ConfigError(f"--nproc-per-group must give one number, or {args.groups}: one for each group")
     folder = new_folder(args.out)
+    saves = {"checkpoint_dir": folder / "checkpoints", "checkpoint_every": 20}
     setup = Setup(
         folder=folder,
         script=(*trainer(folder, args.step_time, args.sync_every), *shlex.split(args.train)),
@@ -140,6 +150,8 @@ def main(argv: list[str] | None = None) -> int:
         ranks=tuple(args.nproc_per_group * args.groups)[: args.groups],
         min_replicas=args.min_replicas,
         lease_ttl=args.lease_ttl,
+        timeout=args.timeout,
+        settings=saves if "kill-in-save" in kinds else {},
         etcd_servers=args.etcd_servers,
         etcd_auth=args.etcd_auth,
     )

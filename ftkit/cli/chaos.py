@@ -2,15 +2,19 @@
 
 Only the job's own processes on this machine are affected: before each signal, the member's record in etcd is
 checked against /proc. A supervisor such as `ftkit launch` must restart the killed replicas.
-Faults in the middle of a step, etcd faults and network faults need a job that was started for that purpose,
-for example by scripts/chaos.py.
+
+Hangs in forward, backward and the data loader, and kills during a save, need the fault injector in the
+trainer. Start the unmodified script with `ftkit launch -- -m ftkit.lab.faults.inside train.py` to load it.
+etcd faults, network faults and the other faults within a step need a job that scripts/chaos.py has started.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import signal
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,7 +24,7 @@ from ftkit.config import add_arguments as add_settings
 from ftkit.config import argument
 from ftkit.config.values import read_duration
 from ftkit.errors import ConfigError
-from ftkit.lab.faults.kinds import FROM_OUTSIDE, TABLE
+from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, TABLE
 from ftkit.lab.faults.plan import Fault, plan
 
 if TYPE_CHECKING:
@@ -81,7 +85,7 @@ def as_lines(faults: Sequence[Fault]) -> list[str]:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit chaos`."""
-    add_plan(parser, f"all of: {', '.join(FROM_OUTSIDE)}")
+    add_plan(parser, f"{', '.join(FROM_OUTSIDE)}; with the fault injector also {', '.join(ON_REQUEST)}")
     add = parser.add_argument
     add("--keep", type=int, default=1, metavar="N", help="members that must keep training (default: 1)")
     add("--log", type=Path, metavar="DIR", help="append the faults to chaos.jsonl there, for `ftkit verify`")
@@ -93,7 +97,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Find the job's members, plan the faults and inject them."""
-    from ftkit.lab.chaos.live import Live, look  # This import loads grpc, so it is deferred.
+    from ftkit.lab.chaos.live import Live, look, why_impossible  # This import loads grpc, so it is deferred.
     from ftkit.lab.chaos.run import say
     from ftkit.lab.faults.strikes import run_faults
 
@@ -101,44 +105,46 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError(
             f"--keep must be at least 1, got {args.keep}; the training state is lost if no member survives"
         )
-    chosen = args.faults or FROM_OUTSIDE
-    for kind in chosen:
-        if kind in TABLE and kind not in FROM_OUTSIDE:
-            raise ConfigError(
-                f"{kind} needs a job that is started for it; run scripts/chaos.py --faults {kind}"
-            )
     settings = settle(args)
     with open_etcd(settings) as etcd:
         roster = look(etcd, settings.job)
         if not roster.members:
             raise ConfigError(f"job {settings.job} has no member to inject faults into")
+        chosen = args.faults or [*FROM_OUTSIDE, *ON_REQUEST]
+        reasons = {kind: why for kind in chosen if kind in TABLE and (why := why_impossible(kind, roster))}
+        if reasons:
+            reason = next(iter(reasons.values()))
+            if args.faults:
+                raise ConfigError(reason)
+            say(f"skipping {', '.join(reasons)}: {reason}")
         faults = plan(
             args.seed,
             seconds=args.seconds,
             groups=len(roster.members),
             every_s=args.every,
             lease_ttl=settings.lease_ttl,
-            kinds=chosen,
+            kinds=[kind for kind in chosen if kind not in reasons],
             turmoil=args.turmoil,
         )
         if args.dry_run:
             print_result(args.json, roster, as_lines(faults), len(faults))
             return 0
         if not roster.targets:
-            reasons = (
-                "; ".join(f"{name}: {why}" for name, why in roster.why_not.items()) or "it has no member"
-            )
-            raise ConfigError(f"no member of job {settings.job} can be targeted from this machine: {reasons}")
+            reason = "; ".join(f"{name}: {why}" for name, why in roster.why_not.items()) or "it has no member"
+            raise ConfigError(f"no member of job {settings.job} can be targeted from this machine: {reason}")
         if args.log is not None:
             args.log.mkdir(parents=True, exist_ok=True)
         job = Live(etcd, settings.job, args.keep, args.log and args.log / "chaos.jsonl")
         # Treat SIGTERM like Ctrl-C, so that suspended replicas are resumed before the command exits.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        try:
-            done, skipped = run_faults(job, faults, seconds=args.seconds, say=say)
-        finally:
-            job.lasting.take_back(all=True)
-        print_result(args.json, look(etcd, settings.job), [strike.text for strike in done], skipped)
+        deadline = time.monotonic() + args.seconds
+        with contextlib.closing(job):
+            strikes, skipped = run_faults(job, faults, seconds=args.seconds, say=say)
+            job.wait_for_requests(deadline)
+        for fault in job.withdrawn:
+            say(f"{fault.kind} did not happen, because the trainer did not reach that phase in time")
+        done = [strike.text for strike in strikes if strike.fault not in job.withdrawn]
+        print_result(args.json, look(etcd, settings.job), done, skipped + len(job.withdrawn))
     return 0 if done else 1
 
 

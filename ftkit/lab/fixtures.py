@@ -17,9 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from ftkit.errors import ConfigError
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdCluster, EtcdServer
-from ftkit.lab.chaos.live import Live, Roster
+from ftkit.lab.chaos.live import Live, Roster, why_impossible
 from ftkit.lab.faults import netns
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.proxy import Proxy
@@ -71,6 +72,8 @@ class LaunchedJob:
         """
         names = [target.replica_id for target in self.live.look().targets]
         victim = names.index(replica_id) if replica_id else -1
+        if reason := why_impossible(kind, self.live.roster):
+            raise ConfigError(reason)
         return self.live.strike(Fault(at=0.0, kind=kind, victim=victim, lasting=lasting))
 
 
@@ -113,22 +116,28 @@ def chaos_job(tmp_path: Path, chaos_etcd: EtcdServer) -> Iterator[Callable[..., 
     """Provide a function that runs a script: `chaos_job("train.py", "--lr", 0.1, groups=3, lease_ttl=2)`.
 
     It starts `groups` replica groups named trainer-0, trainer-1 and so on. `etcd` is the URL that they
-    connect to (default: the `chaos_etcd` server). All other keywords are ftkit settings. A group that fails
-    is restarted.
+    connect to (default: the `chaos_etcd` server). `injector=True` allows hangs and kills during a save. All
+    other keywords are ftkit settings. A group that fails is restarted.
     """
     with contextlib.ExitStack() as stack:
 
         def run(
-            script: str | Path, *words: object, groups: int = 2, etcd: str = "", **settings: object
+            script: str | Path,
+            *words: object,
+            groups: int = 2,
+            etcd: str = "",
+            injector: bool = False,
+            **settings: object,
         ) -> LaunchedJob:
             job, log = f"chaos-{time.monotonic_ns()}", tmp_path / "launch.log"
             command = ["--groups", groups, "--etcd", etcd or chaos_etcd.url, "--job", job]
-            command += ["--restart-delay", 0.2, "--max-restarts", -1, "--grace", 10, "--", script, *words]
+            command += ["--restart-delay", 0.2, "--max-restarts", -1, "--grace", 10, "--"]
+            command += [*(("-m", "ftkit.lab.faults.inside") if injector else ()), script, *words]
             client = stack.enter_context(Etcd(EtcdSettings(endpoints=(chaos_etcd.url,), timeout_s=3.0)))
             launch = stack.enter_context(Launch(command, log=log, settings=settings))
             made = LaunchedJob(launch, Live(client, job), log, job)
             # This runs before the launcher is stopped, so that no process stays frozen.
-            stack.callback(made.live.lasting.take_back, all=True)
+            stack.callback(made.live.close)
             return made
 
         yield run

@@ -160,6 +160,7 @@ class Setup:
     max_restarts: int = -1
     restart_delay_s: float = 0.2
     lease_ttl: int = 2
+    timeout: float = 20.0
     settings: Mapping[str, object] = field(default_factory=dict)
     """Additional ftkit settings."""
     etcd_servers: int = 1
@@ -242,7 +243,7 @@ class LocalJob:
         words += setup.script
         self._num_launched += 1
         log = self.logs / f"launch-{name}.{self._num_launched}.log"
-        settings = {"lease_ttl": setup.lease_ttl, "timeout": 20.0, **setup.settings, **settings}
+        settings = {"lease_ttl": setup.lease_ttl, "timeout": setup.timeout, **setup.settings, **settings}
         settings["etcd_user"] = self.etcd.user or None
         self.launches[name] = Launch(words, log=log, settings=settings, wrap=wrap)
 

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
+import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from ftkit.config import Settings
 from ftkit.etcd.embedded import find_etcd
+from tests.conftest import wait_until
 
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "chaos.py"
 LONG_S = 170.0
@@ -84,3 +89,28 @@ def test_an_unknown_fault_exits_with_code_2_and_no_traceback() -> None:
     assert "earthquake" in done.stderr
     assert "--etcd-servers 3" in chaos("--faults", "etcd-lose-leader").stderr
     assert "Traceback" not in done.stderr
+
+
+def test_the_soak_uses_the_default_settings() -> None:
+    recipe = (SCRIPT.parents[1] / "Makefile").read_text().partition("\nsoak:")[2].splitlines()[1]
+    assert "--default-settings" in recipe
+    args, default = runpy.run_path(str(SCRIPT))["arguments"](["--default-settings"]), Settings.resolve({})
+    assert (args.lease_ttl, args.timeout) == (default.lease_ttl, default.timeout)
+    assert args.max_pause > default.timeout
+    assert args.patience > default.timeout + default.hang_grace
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.extended
+@pytest.mark.usefixtures("fork_server")
+def test_a_run_fails_if_a_healthy_replica_exits_without_an_error(tmp_path: Path) -> None:
+    """The replica gets a SIGTERM that is not in the fault log, leaves cleanly and is started again."""
+    words = ("--groups", 2, "--count", 4, "--calm", 1.5, "--every", 2, "--faults", "net-reset")
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(chaos, *words, "--out", tmp_path, "--json")
+        wait_until((tmp_path / "journal" / "chaos.jsonl").exists, 120)
+        start = (tmp_path / "journal" / "trainer-1.0.jsonl").read_text().strip().splitlines()[0]
+        os.kill(json.loads(start)["pid"], signal.SIGTERM)
+        done = running.result()
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "left the job although no fault had hit it" in json.loads(done.stdout)["trouble"]

@@ -6,9 +6,11 @@ import json
 import signal
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
+import safetensors
 import torch
 
 from ftkit.lab.faults.inside import Injected, Saboteur, flip
@@ -144,3 +146,33 @@ def test_every_kind_with_a_phase_produces_a_valid_order(tmp_path: Path) -> None:
     assert {phase for _, phase in seen} == set(PHASES) - {"want"}
     with pytest.raises(ValueError, match="dance"):
         Order(act="dance", phase="vote")
+
+
+SAVES = """
+import sys, torch
+from ftkit.checkpoint.share import Share
+from ftkit.checkpoint.store import CheckpointStore, checkpoint_name
+state = {"a": torch.ones(1000), "b": torch.ones(1000)}
+if sys.argv[1] == "torch":
+    torch.save(state, "saved/model.pt")
+else:
+    share = Share(state, writer=0, writers=1, rank=0, ranks=1)
+    CheckpointStore("saved").write(checkpoint_name(1, "x"), share)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["ftkit", pytest.param("torch", marks=pytest.mark.extended)])
+def test_a_kill_during_a_save_leaves_an_incomplete_file(tmp_path: Path, how: str) -> None:
+    (tmp_path / "saves.py").write_text(SAVES)
+    (tmp_path / "saved").mkdir()
+    Orders(tmp_path).give("a", Order(act="kill", phase="save", chance=0.99))
+    command = [sys.executable, "-m", "ftkit.lab.faults.inside", "--orders", ".", "-m", "saves", how]
+    done = subprocess.run(command, cwd=tmp_path, env={"FTKIT_REPLICA_ID": "a"}, check=False, timeout=90)
+    assert done.returncode == -signal.SIGKILL
+    (file,) = (path for path in (tmp_path / "saved").rglob("*") if path.is_file())
+    if how == "torch":
+        assert not zipfile.is_zipfile(file)
+    else:
+        with pytest.raises(safetensors.SafetensorError, match="incomplete"):
+            safetensors.safe_open(file, "pt")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
@@ -16,9 +17,11 @@ from ftkit.cli.main import main
 from ftkit.core.model import Quorum, Record, Seat, Version
 from ftkit.errors import ConfigError
 from ftkit.etcd.client import Etcd, EtcdSettings
+from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import Stats
 from ftkit.keeper.processes import process_state
 from ftkit.lab.chaos.live import Live, look
+from ftkit.lab.faults.orders import Orders
 from ftkit.lab.faults.plan import Fault, plan
 from ftkit.lab.faults.strikes import run_faults
 from ftkit.lab.fixtures import LaunchedJob
@@ -120,6 +123,8 @@ def test_a_dry_run_prints_the_plan_and_signals_no_process(
     assert process_state(pid) == "S"
     assert main(["chaos", *where, "--faults", "etcd-kill"]) == 2
     assert "scripts/chaos.py" in capsys.readouterr().err
+    assert main(["chaos", *where, "--faults", "hang-in-forward"]) == 2
+    assert "-m ftkit.lab.faults.inside train.py" in capsys.readouterr().err
     assert main(["chaos", "--etcd", etcd_url, "--job", f"{job}-none"]) == 2
     assert "no member" in capsys.readouterr().err
 
@@ -158,3 +163,48 @@ def test_the_fixtures_inject_faults_into_a_users_job(
     kinds = {json.loads(line)["kind"] for line in journal.read_text().splitlines()}
     assert kinds == {"SIGSTOP", "SIGCONT", "SIGKILL", "revoke-lease", "revoke-all"}
     assert all(keepers_of(m.pid) for m in live.look().members)
+
+
+def test_a_replica_that_was_told_to_hang_does_not_count_as_one_that_keeps_training(
+    etcd: Etcd, job: str, sleeper: Callable[..., int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = Orders(tmp_path)
+    monkeypatch.setattr(Orders, "of_process", lambda pid: orders)
+    for name in ("a", "b"):
+        put(etcd, job, name, sleeper(FTKIT_REPLICA_ID=name), incarnation=name)
+    seats = tuple(Seat(name, name, Version(3, 40)) for name in ("a", "b"))
+    etcd.put(f"/ftkit/{job}/epoch", msgspec.json.encode(Quorum(id=4, seats=seats)))
+    live = Live(etcd, job)
+    hang, kill = (
+        Fault(at=0.0, kind="hang-in-loader", victim=0),
+        Fault(at=0.0, kind="kill", victim=1, calm=False),
+    )
+    live.look()
+    assert live.ready_for(kill)
+    live.strike(hang)
+    assert not live.ready_for(kill)
+    live.close()
+    assert (live.withdrawn, orders.waiting()) == ([hang], set())
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+@pytest.mark.parametrize(
+    "phase", ["backward", *(pytest.param(p, marks=pytest.mark.extended) for p in ("forward", "loader"))]
+)
+def test_the_command_makes_a_users_script_hang(
+    chaos_job: Callable[..., LaunchedJob], chaos_etcd: EtcdServer, tmp_path: Path, phase: str
+) -> None:
+    job = chaos_job(TRAINER, "--period-ms", 20, injector=True, timeout=5, hang_grace=600)
+    job.wait_training("trainer-0", "trainer-1")
+    flags = ["--etcd", chaos_etcd.url, "--job", job.name, "--log", str(tmp_path), "--turmoil", "0"]
+    # The plan has one fault, which may wait for the job for as long as the command runs.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ftkit.cli.chaos.plan", lambda *words, **more: plan(*words, **more)[:1])
+        assert main(["chaos", *flags, "--faults", f"hang-in-{phase}", "--every", "0.1"]) == 0
+    (fault,) = map(json.loads, (tmp_path / "chaos.jsonl").read_text().splitlines())
+    assert (fault["kind"], fault["phase"]) == ("hang", phase)
+    (healthy,) = {"trainer-0", "trainer-1"} - {fault["replica"]}
+    job.wait_training(healthy)
+    os.kill(fault["pid"], signal.SIGKILL)  # Otherwise the launcher would wait for it at the end.

@@ -11,6 +11,7 @@ import socket
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,10 +20,11 @@ from ftkit.dashboard.job import read
 from ftkit.errors import ConfigError, EtcdError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys
-from ftkit.lab.faults.kinds import FROM_OUTSIDE, TABLE
+from ftkit.lab.faults.kinds import FROM_OUTSIDE, HANGS, ON_REQUEST, TABLE
+from ftkit.lab.faults.orders import Orders, order_for
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.servers import revoke
-from ftkit.lab.faults.strikes import Lasting
+from ftkit.lab.faults.strikes import LOOK_S, Lasting
 from ftkit.lab.journal import write
 from ftkit.lab.processes import Victim, keepers_of, variables_of
 
@@ -31,6 +33,8 @@ STEADY_S = 1.0
 
 Most faults wait for that recovery before they are injected.
 """
+PENDING_S = 30.0
+"""How many seconds a fault that waits for its phase, such as a save, may hold up faults of other kinds."""
 
 
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +59,8 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
     Each entry is an incarnation: an id that changes whenever the replica restarts. The set comes from
     periodically published statistics, so it lags by a few seconds.
     """
+    trains_locally: bool = False
+    """Whether the job uses DiLoCo or LocalSGD."""
 
     @property
     def training(self) -> set[str]:
@@ -97,7 +103,25 @@ def look(etcd: Etcd, job: str) -> Roster:
         why_not={name: reason for name, member in found.members.items() if (reason := why_not(member, job))},
         epoch=quorum,
         committed=frozenset(s.incarnation for s in found.stats.values() if s.epoch == quorum.id),
+        trains_locally=any(stats.inner_steps for stats in found.stats.values()),
     )
+
+
+def why_impossible(kind: str, roster: Roster) -> str:
+    """Return why a kind of fault cannot be injected into a running job, or "" if it can."""
+    if kind in FROM_OUTSIDE:
+        return ""
+    if kind not in ON_REQUEST:
+        return f"{kind} needs a job that is started for it; run scripts/chaos.py --faults {kind}"
+    if kind in HANGS and roster.trains_locally:
+        return f"{kind} does not apply to DiLoCo and LocalSGD, where no step waits for a peer"
+    plain = [target.replica_id for target in roster.targets if Orders.of_process(target.pid) is None]
+    if plain:
+        return (
+            f"{kind} needs the fault injector, which {', '.join(plain)} did not load; start the unmodified "
+            "script with `ftkit launch -- -m ftkit.lab.faults.inside train.py`"
+        )
+    return ""
 
 
 def why_not(member: Record, job: str) -> str:
@@ -117,6 +141,15 @@ def why_not(member: Record, job: str) -> str:
     if variables.get("FTKIT_REPLICA_ID") is None and not keepers_of(member.pid):
         return f"process {member.pid} has neither FTKIT_REPLICA_ID nor a keeper"
     return ""
+
+
+class _Request(NamedTuple):
+    """A fault that a trainer has been asked to inject into itself."""
+
+    fault: Fault
+    orders: Orders
+    incarnation: str
+    at: float
 
 
 @dataclass
@@ -146,7 +179,14 @@ class Live:
 
     It is always empty here, because the program that started the job handles the job's failures.
     """
+    withdrawn: list[Fault] = field(default_factory=list)
+    """The requested faults that never happened, because the trainer did not reach their phase in time."""
     _settled: tuple[int, float] = (0, 0.0)
+    _requests: dict[str, _Request] = field(default_factory=dict)
+    """The requested faults by replica id, until the replica has left the job.
+
+    A replica that hangs stays in the quorum for a while, but must not count as one that keeps training.
+    """
 
     def look(self) -> Roster:
         """Read the job's current membership from etcd, and return it.
@@ -157,6 +197,10 @@ class Live:
         self.lasting.take_back()
         with contextlib.suppress(EtcdError):
             self.roster = look(self.etcd, self.job)
+        live = {member.incarnation for member in self.roster.members}
+        for name in [name for name, request in self._requests.items() if request.incarnation not in live]:
+            self._withdraw(name)
+            self._requests.pop(name, None)
         quorum_id = self.roster.epoch.id if self.roster.settled else 0
         if quorum_id != self._settled[0]:
             self._settled = (quorum_id, time.monotonic())
@@ -167,7 +211,10 @@ class Live:
 
         A fault has to wait if it would leave fewer than `keep` replicas with the latest training state.
         """
-        targets, suffering = self.roster.targets, self.lasting.victims
+        for name, request in [*self._requests.items()]:
+            if request.fault.kind != fault.kind and time.monotonic() > request.at + PENDING_S:
+                self._withdraw(name)
+        targets, suffering = self.roster.targets, self.lasting.victims | self._requests.keys()
         if not targets or (fault.victim < 0 and suffering):
             return False
         quorum_id, since = self._settled
@@ -183,9 +230,11 @@ class Live:
     def strike(self, fault: Fault) -> str:
         """Inject a fault and return a description of it."""
         kind, targets = fault.kind, self.roster.targets
-        if kind not in FROM_OUTSIDE:
-            raise ConfigError(f"{kind} can only be injected into a job that scripts/chaos.py has started")
+        if reason := why_impossible(kind, Roster(trains_locally=self.roster.trains_locally)):
+            raise ConfigError(reason)
         chosen = targets if fault.victim < 0 else [targets[fault.victim % len(targets)]]
+        if kind in ON_REQUEST:
+            return self._request(fault, chosen[0])
         if TABLE[kind].act:
             target = chosen[0]
             name, pid = target.replica_id, target.pid
@@ -200,3 +249,30 @@ class Live:
         except EtcdError as error:
             return f"{kind}: {error}"
         return f"{kind} of {', '.join(target.replica_id for target in chosen)}"
+
+    def _request(self, fault: Fault, target: Record) -> str:
+        """Ask a trainer to inject a fault into itself when it reaches the fault's phase."""
+        name, orders = target.replica_id, Orders.of_process(target.pid)
+        if orders is None:  # The process has just exited, or was started without the injector.
+            self.withdrawn.append(fault)
+            return f"skipped {fault.kind}: {name} (pid {target.pid}) does not run the fault injector"
+        journal = str(self.journal.resolve()) if self.journal else ""
+        orders.give(name, msgspec.structs.replace(order_for(fault), journal=journal))
+        self._requests[name] = _Request(fault, orders, target.incarnation, time.monotonic())
+        return f"{fault.kind} {name} (pid {target.pid})"
+
+    def _withdraw(self, name: str) -> None:
+        if self._requests[name].orders.withdraw(name):
+            self.withdrawn.append(self._requests.pop(name).fault)
+
+    def wait_for_requests(self, deadline: float) -> None:
+        """Wait until all requested faults have happened, or until the monotonic time `deadline`."""
+        while time.monotonic() < deadline and any(n in r.orders.waiting() for n, r in self._requests.items()):
+            self.look()
+            time.sleep(LOOK_S)
+
+    def close(self) -> None:
+        """Resume all suspended processes, and withdraw the requested faults that have not happened yet."""
+        self.lasting.take_back(all=True)
+        for name in [*self._requests]:
+            self._withdraw(name)

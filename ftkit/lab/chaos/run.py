@@ -12,7 +12,7 @@ from ftkit.lab.chaos.report import ChaosReport
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.strikes import run_faults
 from ftkit.lab.oracle.judge import judge
-from ftkit.lab.oracle.survivors import longest_pauses, pauses
+from ftkit.lab.oracle.survivors import longest_pauses, pauses, unasked_exits
 
 
 def say(text: str) -> None:
@@ -51,6 +51,9 @@ def play(
         job.lasting.take_back(all=True)
         job.gather(patience_s)
         etcd_bytes.append(job.etcd.db_bytes())
+        stopped = time.monotonic()
+    for life in unasked_exits(job.history, stopped):
+        job.trouble = job.trouble or f"{life.name} left the job although no fault had hit it"
     verdict = judge(job.history, max_pause_s=max_pause_s, min_replicas=job.setup.min_replicas, strict=True)
     times = [(strike.at, job.name_of(strike.fault)) for strike in strikes]
     for strike, longest in zip(strikes, longest_pauses(pauses(job.history), times), strict=True):

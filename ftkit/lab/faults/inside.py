@@ -1,11 +1,11 @@
 """Run a training script so that a fault can be injected in a chosen phase of a step.
 
-    python -m ftkit.lab.faults.inside --orders DIR train.py --lr 0.1
-    ftkit launch --groups 3 -- -m ftkit.lab.faults.inside --orders DIR train.py --lr 0.1
+    python -m ftkit.lab.faults.inside train.py --lr 0.1
+    ftkit launch --groups 3 -- -m ftkit.lab.faults.inside train.py --lr 0.1
 
 The script runs unmodified. Global torch hooks detect the forward pass, the backward pass and the optimizer
 step. The other phases are detected from the timeline and from the progress that the trainer reports to its
-keeper. Nothing happens until an order, which is a file that requests a fault, appears in DIR (see `orders`).
+keeper. Nothing happens until `ftkit chaos` or a test requests a fault by writing a file (see `orders`).
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ import runpy
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from ftkit.checkpoint.storage import Storage
 from ftkit.config import Settings
 from ftkit.keeper.progress import StepPhase
-from ftkit.lab.faults.orders import PHASES, Order, Orders
+from ftkit.lab.faults.orders import PHASES, Order, Orders, usual_folder
 from ftkit.lab.journal import write
 from ftkit.local.handover import Handover
 from ftkit.runtime.progress import ProgressReporter
@@ -74,9 +75,25 @@ class Saboteur:
         self._after(Timeline, "record", lambda event, *_: EVENTS.get(event, ""))
         self._after(Handover, "offer", lambda *_: "snapshot")
         self._after(Handover, "taken", lambda *_: "merge")
+        # `torch.save` completes its archive only after this function has returned.
+        self._after(torch.serialization, "_save", lambda *_: "save")
+        self._tear_checkpoints()
 
-    def _after(self, owner: type, name: str, phase_of: Callable[..., str]) -> None:
-        """Patch the method `name` of the class `owner`, so that `self.enter` runs after each call.
+    def _tear_checkpoints(self) -> None:
+        """Patch the storage of ftkit's checkpoints, so that a fault leaves a partly written file behind."""
+        store = Storage.write
+
+        def patched(this: Storage, path: str, parts: Sequence[bytes | memoryview], **options: bool) -> None:
+            order = self._orders.take(self._replica, "save") if path.endswith(".safetensors") else None
+            if order is not None:
+                store(this, path, parts[: int(order.chance * len(parts))], **options)
+                self._carry_out(order)
+            store(this, path, parts, **options)
+
+        Storage.write = patched  # type: ignore[method-assign,assignment]
+
+    def _after(self, owner: object, name: str, phase_of: Callable[..., str]) -> None:
+        """Patch the function `name` of a class or module, so that `self.enter` runs after each call.
 
         `phase_of` receives the arguments of the call, and returns the name of the phase to pass to
         `self.enter`.
@@ -139,7 +156,7 @@ class Saboteur:
         `Injected` instead.
         """
         order = self._orders.take(self._replica, phase)
-        if order is not None and order.act == "kill" and order.chance:
+        if order is not None and order.act == "kill" and order.chance * PHASES[phase]:
             threading.Timer(order.chance * PHASES[phase], self._carry_out, [order]).start()
         elif order is not None:
             self._carry_out(order)
@@ -153,7 +170,8 @@ class Saboteur:
         """
         kind = "SIGKILL" if order.act == "kill" else order.act
         logger.warning("injecting fault %s in phase %s", kind, order.phase)
-        write(self._journal, "fault", kind=kind, phase=order.phase, replica=self._replica, pid=os.getpid())
+        journal = Path(order.journal) if order.journal else self._journal
+        write(journal, "fault", kind=kind, phase=order.phase, replica=self._replica, pid=os.getpid())
         self._orders.done(self._replica)
         if order.act == "raise":
             raise Injected(f"injected failure in {order.phase}")
@@ -184,13 +202,23 @@ def main(argv: list[str]) -> dict[str, Any]:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--orders", type=Path, required=True, metavar="DIR", help="folder of fault orders")
+    parser.add_argument(
+        "--orders", type=Path, metavar="DIR", help="folder of fault orders (default: a private one)"
+    )
     parser.add_argument("--journal", type=Path, metavar="FILE", help="append a line per fault to FILE")
+    parser.add_argument("-m", dest="is_module", action="store_true", help="`script` is the name of a module")
     parser.add_argument("script", help="the training script")
     parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")
     args = parser.parse_args(argv)
-    Saboteur(Orders(args.orders), Settings.resolve().replica_id, args.journal).install()
+    settings = Settings.resolve()
+    orders = Orders(args.orders or usual_folder(settings.job))
+    orders.announce()
+    if args.orders is None:
+        orders.withdraw(settings.replica_id)  # An earlier run of the job may have left an order behind.
+    Saboteur(orders, settings.replica_id, args.journal).install()
     sys.argv = [args.script, *args.rest]
+    if args.is_module:
+        return runpy.run_module(args.script, run_name="__main__", alter_sys=True)
     sys.path[0] = str(Path(args.script).resolve().parent)
     return runpy.run_path(args.script, run_name="__main__")
 

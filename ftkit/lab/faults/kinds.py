@@ -74,6 +74,7 @@ TABLE: dict[str, Kind] = {
     "kill-in-closing": _kill("closing", "SIGKILL in a quorum's last steps, while the next one forms"),
     "kill-joiner": _kill("heal", "SIGKILL to a joining replica while it receives the state"),
     "kill-source": _kill("heal", "SIGKILL to a member while it sends its state to a joining replica"),
+    "kill-in-save": _kill("save", "SIGKILL while a checkpoint file is only partly written"),
     "raise": Kind("trainer", "raise", "forward", "an exception in the user's forward"),
     "raise-in-update": Kind("trainer", "raise", "update", "an exception in the optimizer, after the vote"),
     "hang-in-forward": _hang("forward", "the training thread hangs in forward until its keeper kills it"),
@@ -143,7 +144,7 @@ PARTITIONS = tuple(name for name in TABLE if name.startswith("part-"))
 
 The hosts are simulated with network namespaces. `netns.missing` tells whether that is possible here.
 """
-_SPECIAL = {*LOCAL, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
+_SPECIAL = {*LOCAL, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token", "kill-in-save"}
 DEFAULT = tuple(name for name in TABLE if name not in _SPECIAL)
 """The faults that a plan contains by default."""
 FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Signals) or "revoke" in n)
@@ -151,3 +152,5 @@ FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Sign
 
 These faults only send a signal or revoke an etcd lease, so the job needs no preparation.
 """
+ON_REQUEST = ("hang-in-forward", "hang-in-backward", "hang-in-loader", "hang-in-update", "kill-in-save")
+"""The further faults that `ftkit chaos` can inject if the script runs under `ftkit.lab.faults.inside`."""

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import tempfile
 from pathlib import Path
 
 import msgspec
 
+from ftkit.errors import ConfigError
 from ftkit.lab.faults.kinds import TABLE
 from ftkit.lab.faults.plan import Fault
 
@@ -26,6 +28,7 @@ PHASES = {
     "want": 0.0,
     "meeting": 0.01,
     "heal": 0.01,
+    "save": 0.0,
     "snapshot": 0.001,
     "round": 0.002,
     "merge": 0.001,
@@ -40,11 +43,14 @@ The durations are for a small model. The phases whose names are not obvious are:
 * `want`: the replica requests to join a quorum.
 * `meeting`: a new quorum has been published, and its rendezvous begins.
 * `heal`: the training state is being sent or received.
+* `save`: a file of ftkit's own checkpoint, or of `torch.save`, has been written in part.
 * `snapshot`, `round` and `merge` (LocalSGD and DiLoCo): a synchronization round copies the local progress,
   sums it over the replicas, and has applied the result to the model.
 """
 
 ACTS = ("kill", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
+_MARKER = "ftkit-orders"
+"""A file in the folder of orders that each trainer keeps open, so that `/proc` shows the folder."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +69,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     """
     lasting: float = 0.0
     """The number of seconds for which the trainer holds the GIL or hangs. For a hang, 0 means forever."""
+    journal: str = ""
+    """The file in which the trainer logs the fault, instead of its usual one."""
 
     def __post_init__(self) -> None:
         """Reject an unknown action or phase."""
@@ -75,6 +83,21 @@ class Orders:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+
+    @classmethod
+    def of_process(cls, pid: int) -> Orders | None:
+        """Return the folder in which a process on this host looks for orders, or None if it does not."""
+        with contextlib.suppress(OSError):
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if (target := descriptor.readlink()).name == _MARKER:
+                        return cls(target.parent)
+        return None
+
+    def announce(self) -> None:
+        """Let `of_process` find this folder for as long as the calling process lives."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        os.open(self._folder / _MARKER, os.O_CREAT | os.O_RDONLY, 0o600)
 
     def _path(self, replica: str, state: str = "order") -> Path:
         return self._folder / f"{replica}.{state}"
@@ -112,9 +135,26 @@ class Orders:
         """
         self._path(replica, "taken").unlink(missing_ok=True)
 
+    def withdraw(self, replica: str) -> bool:
+        """Delete a request that no trainer has claimed yet. Return whether there was one."""
+        try:
+            self._path(replica).unlink()
+        except FileNotFoundError:
+            return False
+        return True
+
     def waiting(self) -> set[str]:
         """Return the replica groups whose requested fault has not been injected yet."""
         return {path.stem for state in ("order", "taken") for path in self._folder.glob(f"*.{state}")}
+
+
+def usual_folder(job: str) -> Path:
+    """Return the default folder for a job's orders, in which only the current user can write."""
+    private = Path(tempfile.gettempdir(), f"ftkit-orders-{os.getuid()}")
+    private.mkdir(mode=0o700, exist_ok=True)
+    if private.lstat().st_uid != os.getuid():
+        raise ConfigError(f"{private} belongs to another user; remove it, or choose a folder with --orders")
+    return private / job
 
 
 def order_for(fault: Fault) -> Order:

@@ -53,6 +53,30 @@ def survivors_stay(history: History) -> Outcome:
     return check.outcome(len(history.lives), what, "no process is logged")
 
 
+def unasked_exits(history: History, until: float) -> list[Life]:
+    """Return the processes that exited cleanly before `until`, although no fault hit their replica group.
+
+    `survivors_stay` accepts every clean exit, because a script may simply be finished. A test job that trains
+    forever has no such reason. All processes must have logged on one host.
+    """
+    causes = [fault for fault in history.faults if fault.kind in (*DEADLY, "SIGTERM")]
+    hit = [life for fault in causes for life in _victims(history, fault)]
+
+    def is_explained(life: Life) -> bool:
+        return any(
+            other is life
+            or (other.replica == life.replica and other.rank != life.rank and _overlap(other, life))
+            for other in hit
+        )
+
+    clean = [life for life in history.lives if life.end is not None and not life.end.error]
+    return [life for life in clean if life.until < until and not is_explained(life)]
+
+
+def _overlap(one: Life, other: Life) -> bool:
+    return one.since <= other.until and other.since <= one.until
+
+
 def _victims(history: History, fault: Line) -> list[Life]:
     """Return the trainer processes that an injected fault hit.
 
