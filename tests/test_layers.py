@@ -20,6 +20,7 @@ LAYERS = {
     "ftkit.compat.lab": 8,
     "ftkit.compat": 0,
     "ftkit.core": 0,
+    "transport.durations": 0,
     "ftkit.config": 1,
     "transport": 2,
     "ftkit.checkpoint": 3,
@@ -181,9 +182,12 @@ def test_the_core_needs_nothing_but_msgspec():
 
 
 def test_settings_need_nothing_but_the_core():
+    """The parser of durations is in the transport, which needs it too and cannot import ftkit."""
     paths = sources("ftkit/config")
     assert paths
-    wrong = [f for p in paths for f in imports_of(p) if top(f.module) not in STDLIB | {"msgspec", "ftkit"}]
+    found = [f for p in (*paths, ROOT / "transport/durations.py") for f in imports_of(p)]
+    allowed = STDLIB | {"msgspec", "ftkit"}
+    wrong = [f for f in found if top(f.module) not in allowed and f.module != "transport.durations"]
     assert not wrong, listed(wrong)
 
 

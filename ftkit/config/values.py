@@ -13,8 +13,9 @@ import os
 import re
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from decimal import Decimal
 from urllib.parse import urlsplit
+
+from transport.durations import seconds_of
 
 Reader = Callable[[object], object]
 
@@ -31,14 +32,6 @@ OFF = ("off", "none", "never", "no", "false")
 
 _PADDING = re.compile(r"\A[\s\ufeff\u200b]+|[\s\ufeff\u200b]+\Z")
 _QUOTES = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019"}
-_UNITS = {
-    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), Decimal("0.001")),
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), Decimal(1)),
-    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), Decimal(60)),
-    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), Decimal(3600)),
-    **dict.fromkeys(("d", "day", "days"), Decimal(86400)),
-}
-_AMOUNT = re.compile(r"(\d+(?:\.\d*)?|\.\d+) *([a-z]+) *")
 _SECRET_WORD = "(?:pass|pwd|token|secret|user)"
 
 
@@ -175,10 +168,8 @@ def read_duration(raw: object) -> float:
     """Read a duration in seconds from a number, a `timedelta`, or a text with units such as `1h30m`."""
     if isinstance(raw, timedelta):
         return raw.total_seconds()
-    if isinstance(raw, str):
-        amounts = _AMOUNT.findall(raw.lower())
-        if amounts and not _AMOUNT.sub("", raw.lower()) and all(unit in _UNITS for _, unit in amounts):
-            raw = float(sum(Decimal(number) * _UNITS[unit] for number, unit in amounts))
+    if isinstance(raw, str) and (with_units := seconds_of(raw)) is not None:
+        return with_units
     return _number(raw, "a number of seconds, or a duration such as 500ms, 5s, 10m or 1h")
 
 
