@@ -89,6 +89,10 @@ class CheckpointMismatch(CheckpointError):
     """The checkpoint belongs to another model or script."""
 
 
+class CheckpointDirInUse(CheckpointError):
+    """Another job is running in the checkpoint directory, or has written the checkpoints there."""
+
+
 class CheckpointTooNew(CheckpointError):
     """A later release of ftkit wrote the checkpoint, in a format that this release cannot read."""
 
@@ -142,6 +146,7 @@ class StateDiffers(FtkitError):
 
 
 FINAL_ERRORS = (
+    CheckpointDirInUse,
     CheckpointMismatch,
     CheckpointTooNew,
     NoUsableCheckpoint,

@@ -412,6 +412,22 @@ class Manager(DeprecatedManagerNames):
             self._engine.refuse_shared(name)
         self._engine.state.register(name, load, save)
 
+    def save_checkpoint(self, *, wait: bool = True) -> bool:
+        """Write a checkpoint to `checkpoint_dir`, and return whether the current step is in storage.
+
+        Between two steps, the call blocks until the checkpoint is complete. If all replicas call it at the
+        same step, each writes a share. A single replica may call it too, but with all of its ranks. A storage
+        error is logged, and the result is False.
+
+        With `wait=False`, the call returns False at once, and all replicas write the checkpoint in the
+        background after the next committed step. The same happens within a step, in a hook, and with LocalSGD
+        or DiLoCo.
+
+        Raises:
+            ConfigError: `checkpoint_dir` is not set.
+        """
+        return self._engine.save_checkpoint(wait=wait)
+
     def state_dict(self) -> dict[str, int]:
         """Return the manager's own counters, for a checkpoint."""
         self._engine.finish_update()

@@ -90,6 +90,11 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     """
     trains_since: int | None = None
     """The step at which the ranks' unbroken stretch of training began; see `Ticket.trains_since`."""
+    resumed: bool = False
+    """Whether the ranks have just read a checkpoint from `checkpoint_dir`.
+
+    etcd may have been empty when they started, so the next quorum takes its id from the clock (I9).
+    """
     offered: int | None = None
     """The id of the last quorum that the keeper had offered to the ranks before this request, or None.
 

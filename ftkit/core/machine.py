@@ -244,7 +244,8 @@ class Member:
         """
         aborted = 0 if self.seen.abort is None else self.seen.abort.epoch
         want = self.want or ev.Want(version=self.first_version or FRESH)
-        self._heard = max(self._heard, quorum_id(self.seen), want.version.epoch, aborted)
+        # A proposer takes the id from the clock if a ticket skips an id.
+        self._heard = max(self._heard, quorum_id(self.seen) + want.resumed, want.version.epoch, aborted)
         self.ticket = Ticket(
             replica_id=self.replica_id,
             incarnation=self.incarnation,

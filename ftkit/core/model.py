@@ -323,6 +323,8 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Each member relies on all other members to wait this long (I3).
     """
     digest_every: int = 0
+    checkpoints: bool = False
+    """Whether the members have a `checkpoint_dir`."""
     token: str = ""
     """The secret with which the members authenticate each other. The first member generates it."""
     token_sha256: str = ""

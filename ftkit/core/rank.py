@@ -196,7 +196,9 @@ class Rank:
         """
         self._next: Quorum | None = None
         """The quorum that this rank has voted to enter."""
-        self._all_leave = False
+        self.all_leave = False
+        """Whether all members have said in the last commit vote that they leave the job."""
+        self._resumed = False
         self._own_failures = self._failures = 0
         self._failed_with: list[tuple[str, str]] = []
         """The members of the last failed quorum, kept to detect membership changes.
@@ -387,11 +389,12 @@ class Rank:
         has_changed = self._failures > 0 and before != self._failed_with
         return self.has_waited or has_changed or any(seat.version < newest for seat in seats)
 
-    def want(self, *, offered: int, unreached: tuple[str, ...] = ()) -> Want:
+    def want(self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False) -> Want:
         """Build the message with which this rank asks for a new quorum.
 
         The message goes to the keeper, the helper process that talks to etcd for this replica group.
-        `offered` is the id of the last quorum that the keeper has offered to this rank.
+        `offered` is the id of the last quorum that the keeper has offered to this rank. With `unsaved`, a
+        quorum of fewer than `min_replicas` members is accepted, so that its members can write a checkpoint.
         """
         return Want(
             version=self.version,
@@ -400,9 +403,10 @@ class Rank:
             salvages=self.resumes,
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
-            few_will_do=self._is_in_the_middle and not self.resumes,
+            few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
             unreached=unreached,
             trains_since=self.trains_since,
+            resumed=self._resumed,
             offered=offered,
         )
 
@@ -428,7 +432,7 @@ class Rank:
         says who sends and who receives.
         """
         assert self.quorum is not None, "the rank is in a quorum"
-        self.joins = False
+        self.joins = self._resumed = False
         lost, differ, last, first, *numbers = greetings
         self.drift.found = bool(differ)
         self.all_ask = last == -first > 0
@@ -564,6 +568,10 @@ class Rank:
         self._reach(self.version.step)
         self.drift.healed(self.plan, self.replica_id)
 
+    def resume(self, version: Version) -> None:
+        """Record that this rank starts from a checkpoint. The caller must end the quorum."""
+        self.version, self.trains_since, self._resumed = version, None, True
+
     def healed(self) -> None:
         """Record that all members hold the same state."""
         self.phase, self.drift.found = Phase.READY, False
@@ -642,7 +650,7 @@ class Rank:
             self.phase = Phase.READY
             return False
         self.drift.committed(self.version.step)
-        self._all_leave = newest == -oldest == ALL_LEAVE
+        self.all_leave = newest == -oldest == ALL_LEAVE
         if self._next is not None and not newest == -oldest == self._next.id:
             self._next = None  # a member is not ready
         self.phase = Phase.APPLYING
@@ -671,7 +679,7 @@ class Rank:
         """Enter the next quorum if all members have voted for it."""
         following, self._next = self._next, None
         self.phase = Phase.READY
-        if following is None and not self._all_leave:
+        if following is None and not self.all_leave:
             return
         assert self.quorum is not None, "the rank is in a quorum"
         self._left, self.failed = self.quorum.id, ""

@@ -74,6 +74,17 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
     hang: str = ""
     """A description of the hang for which this replica is excluded from the job."""
+    checkpoint_error: str = ""
+    """Why this replica's last checkpoint has failed. It is empty again after a checkpoint has succeeded."""
+
+
+class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
+    """The job's newest checkpoint, stored under `checkpoint` for display. The key outlives the replicas."""
+
+    step: int | None = None
+    """The step of the checkpoint, or None if the directory has no checkpoint yet."""
+    time: float = 0.0
+    """The time of its commit, in seconds since 1970."""
 
 
 KINDS: dict[str, type] = {
@@ -87,6 +98,7 @@ KINDS: dict[str, type] = {
     "finished": Finished,
     "stats": Stats,
     "spent": Totals,
+    "checkpoint": NewestCheckpoint,
 }
 """The class into which a value from etcd is decoded, by the first part of its key.
 
@@ -111,6 +123,7 @@ class JobKeys:
         self.quorum = self.prefix + "epoch"
         self.abort = self.prefix + "abort"
         self.finished = self.prefix + "finished"
+        self.checkpoint = self.prefix + "checkpoint"
         self.members = self.prefix + "members/"
         self.tickets = self.prefix + "tickets/"
         self.departed = self.prefix + "departed/"

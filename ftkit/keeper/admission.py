@@ -52,6 +52,7 @@ def own_config(
     *,
     group_world_size: int,
     digest_every: int,
+    checkpoints: bool = False,
     token: str | None,
     fingerprint: str,
     layout: tuple[str, ...],
@@ -70,6 +71,7 @@ def own_config(
         outage_grace=policy.outage_grace,
         takeover_after=policy.takeover_after,
         digest_every=digest_every,
+        checkpoints=checkpoints,
         token="" if token else secrets.token_hex(32),
         token_sha256=_digest(token) if token else "",
         fingerprint=fingerprint,
@@ -92,6 +94,9 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
         mine, jobs = getattr(ours, name), getattr(theirs, name)
         if mine != jobs:
             return f"{name} is {_text(name, mine)} here and {_text(name, jobs)} in the job"
+    if ours.checkpoints != theirs.checkpoints:
+        where = "here but not in the job" if ours.checkpoints else "in the job but not here"
+        return f"checkpoint_dir is set {where}"
     if ours.token_sha256 != theirs.token_sha256:
         if not theirs.token_sha256:
             return "this replica has a token, but the job was started without one"
@@ -99,7 +104,7 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
             return "this replica has no token, but the job was started with one (set FTKIT_TOKEN)"
         return "this replica's token differs from the one that the job was started with"
     if ours.fingerprint and theirs.fingerprint and ours.fingerprint != theirs.fingerprint:
-        found = _first_difference(ours.layout, theirs.layout)
+        found = first_difference(ours.layout, theirs.layout)
         return None if found is None else f"the model differs: {found}"
     return None
 
@@ -108,7 +113,7 @@ def _text(name: str, value: float) -> str:
     return "free" if name == "group_world_size" and not value else f"{value:g}"
 
 
-def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | None:
+def first_difference(ours: tuple[str, ...], theirs: tuple[str, ...], where: str = "the job") -> str | None:
     """Describe the first tensor in which two models differ, for an error message.
 
     Each model is given as one line of text per tensor. A tensor of a lazy module has no shape yet, so it
@@ -122,7 +127,7 @@ def _first_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | N
     for mine, jobs in itertools.zip_longest(ours, theirs, fillvalue="no such tensor"):
         is_lazy = ANY_SHAPE in mine or ANY_SHAPE in jobs
         if mine != jobs and not (is_lazy and _SHAPE.sub("", mine) == _SHAPE.sub("", jobs)):
-            return f"{mine} here, {jobs} in the job"
+            return f"{mine} here, {jobs} in {where}"
     return None
 
 

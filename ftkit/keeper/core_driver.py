@@ -19,6 +19,7 @@ from collections.abc import Callable
 import msgspec
 
 from ftkit.core import events as ev
+from ftkit.core.checkpoints import remaining
 from ftkit.core.machine import Member
 from ftkit.core.model import Policy, Record
 from ftkit.core.seen import Seen
@@ -28,6 +29,7 @@ from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.admission import Admission, Admitted
 from ftkit.keeper.etcd_watcher import ConfigSeen, EtcdWatcher, StalenessDetector
 from ftkit.keeper.etcd_writer import EtcdWriter
+from ftkit.keeper.messages import Remaining, WhoRemains
 
 News = ev.Event | ev.Waiting | Admitted | ConfigSeen | Exception
 """An item that another thread passes to `CoreDriver.post`."""
@@ -189,6 +191,15 @@ class CoreDriver:
     def complaint(self) -> int:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
         return self._core.complaint()
+
+    def who_remains(self, question: WhoRemains) -> Remaining | None:
+        """Answer a rank's question about the members of a quorum. Return None before etcd has been read."""
+        self._check_staleness()
+        age_s = self.etcd_age()
+        if age_s is None:
+            return None
+        names = remaining(self._core.seen, question.quorum_id, question.seats)
+        return Remaining(question.number, tuple(names), age_s)
 
     def feed_now(self, *events: ev.Event) -> None:
         """Pass events to the state machine immediately, and perform the actions that it returns."""

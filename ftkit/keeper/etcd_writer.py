@@ -21,7 +21,7 @@ from ftkit.core.model import Abort, Record, number_by_time
 from ftkit.errors import EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError, NameInUse
 from ftkit.etcd.channel import LeaseLost
 from ftkit.etcd.client import KV, Delete, Etcd, Op, Put, Unchanged
-from ftkit.etcd.keys import JobKeys, Stats, decode, encode, timeline_kept
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode, timeline_kept
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.admission import Admission, Admitted
 
@@ -36,7 +36,9 @@ Each quorum is stored once as the current quorum and once in the job's history. 
 1.5 MB, so the second copy of a large record gets a separate request.
 """
 
-Write = ev.Hold | ev.Depart | ev.PutAbort | ev.PutQuorum | ev.AckControl | Admission | Stats
+Write = (
+    ev.Hold | ev.Depart | ev.PutAbort | ev.PutQuorum | ev.AckControl | Admission | NewestCheckpoint | Stats
+)
 """A task for the thread that writes to etcd.
 
 Most tasks are writes that the state machine asked for. The others check whether the group may join the job,
@@ -167,6 +169,8 @@ class EtcdWriter:
             self._acknowledge(self._keys.control_of(write.what, self._replica_id))
         elif isinstance(write, Admission):
             self._admit(write)
+        elif isinstance(write, NewestCheckpoint):
+            self._etcd.put(self._keys.checkpoint, encode(write))
         else:
             self._publish(write)
         return True

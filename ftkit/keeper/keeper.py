@@ -28,6 +28,7 @@ from ftkit.etcd.keys import JobKeys
 from ftkit.groups.store import host_of
 from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import Admission, Admitted, own_config
+from ftkit.keeper.checkpoints import CheckpointStatus
 from ftkit.keeper.core_driver import CoreDriver
 from ftkit.keeper.etcd_space import SpaceWarner
 from ftkit.keeper.goodput_key import GoodputKey
@@ -146,6 +147,7 @@ class Keeper:
             changed=self._feed_group,
             give_up=self._on_unreachable,
         )
+        self._checkpoints = CheckpointStatus(self._herald, self._core.writer.submit)
         self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
         self._stacks = StackRequests(etcd, self._keys, self._name, settings.group_world_size)
         self._liveness = LivenessMonitor(
@@ -273,6 +275,7 @@ class Keeper:
             settings.policy(),
             group_world_size=0 if self._group.cut() else settings.group_world_size,
             digest_every=settings.digest_every,
+            checkpoints=settings.checkpoint_dir is not None,
             token=settings.token,
             fingerprint=first.fingerprint,
             layout=first.layout,
@@ -326,6 +329,11 @@ class Keeper:
                 self._core.announce(self._group.ready().record)
         elif isinstance(message, msg.Timings):
             self._times.hear(message)
+        elif isinstance(message, msg.WhoRemains):
+            if (answer := self._core.who_remains(message)) is not None:
+                tell(peer, answer)
+        elif isinstance(message, msg.CheckpointReport):
+            self._checkpoints.hear(message)
         elif isinstance(message, ev.Goodbye):
             self._group.goodbyes[rank] = message
             if not message.planned:
@@ -421,13 +429,19 @@ class Keeper:
         totals = self._totals() if self._speaks else None
         # While the group waits for a quorum, the stored totals must include its last step.
         routine = (bool(stalled_s), section, is_straggler, totals and first.phase is StepPhase.WAITING)
-        last = self._stats.due(first, (*news, bool(hang)), routine, now)
+        last = self._stats.due(first, (*news, bool(hang), bool(self._checkpoints.error)), routine, now)
         if last is not None:
             ranks = [self._read_progress(rank) for rank in range(self._settings.group_world_size)]
             behind = describe_behind(ranks, self._stopped, now)
             stats = self._times.add_to(derive(self._name, self._incarnation, *last, first, behind), now)
             self._core.writer.submit(
-                msgspec.structs.replace(stats, section=section, stalled_s=stalled_s, hang=hang)
+                msgspec.structs.replace(
+                    stats,
+                    section=section,
+                    stalled_s=stalled_s,
+                    hang=hang,
+                    checkpoint_error=self._checkpoints.error,
+                )
             )
             if totals is not None:
                 self._goodput.write(totals)

@@ -16,7 +16,7 @@ import msgspec
 from ftkit.config import Settings
 from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.goodput import Totals
-from ftkit.core.model import Quorum, Run
+from ftkit.core.model import Quorum, Run, Seat
 from ftkit.core.stragglers import Straggler
 
 
@@ -182,5 +182,32 @@ class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
     """The keeper's notice to a rank that the group's exit is recorded in etcd and the keeper is exiting."""
 
 
-ToKeeper: TypeAlias = Hello | Moved | Size | Timings | RankEvent
-ToRank: TypeAlias = Welcome | Stored | RankEffect | Heartbeat | Refused | Gone
+class WhoRemains(msgspec.Struct, frozen=True, tag="who_remains"):
+    """A rank's question which of `seats`, members of the quorum `quorum_id`, are still in the job."""
+
+    number: int
+    quorum_id: int
+    seats: tuple[Seat, ...]
+
+
+class Remaining(msgspec.Struct, frozen=True, tag="remaining"):
+    """The answer to the `WhoRemains` with the same `number`. For `etcd_age_s`, see `Heartbeat`."""
+
+    number: int
+    names: tuple[str, ...]
+    etcd_age_s: float
+
+
+class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoint"):
+    """A rank's report of the newest checkpoint, or of the error with which a checkpoint has failed."""
+
+    step: int | None = None
+    """The step of the newest checkpoint. It is None after an error, and if the directory is empty."""
+    time: float = 0.0
+    error: str = ""
+    publishes: bool = False
+    """Whether this group stores `step` and `time` in etcd for the whole job."""
+
+
+ToKeeper: TypeAlias = Hello | Moved | Size | Timings | WhoRemains | CheckpointReport | RankEvent
+ToRank: TypeAlias = Welcome | Stored | RankEffect | Heartbeat | Remaining | Refused | Gone

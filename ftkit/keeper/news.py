@@ -65,13 +65,21 @@ class Ends(msgspec.Struct, frozen=True, tag="ends"):
     """How the job had used its time by then, if the group knew that."""
 
 
+class Saved(msgspec.Struct, frozen=True, tag="saved"):
+    """The message that the job has checkpoints turned on, with the step of the newest one or an error."""
+
+    group: str
+    step: int | None
+    error: str = ""
+
+
 class EtcdAnswers(msgspec.Struct, frozen=True, tag="etcd"):
     """The result of probing etcd. `trouble` holds the error, or is empty if etcd is usable."""
 
     trouble: str = ""
 
 
-News: TypeAlias = Waits | Formed | Trains | Ends | EtcdAnswers
+News: TypeAlias = Waits | Formed | Trains | Ends | Saved | EtcdAnswers
 
 
 class Herald:
@@ -102,6 +110,10 @@ class Herald:
     def ends(self, step: int, *, finished: bool, asked: bool, totals: Totals | None) -> None:
         """Report that the group is exiting, and its last step."""
         self.tell(Ends(self._group, max(0, step), finished, asked, totals))
+
+    def saved(self, step: int | None, error: str) -> None:
+        """Report the step of the newest checkpoint, or why a checkpoint has failed."""
+        self.tell(Saved(self._group, step, error[:_LONGEST]))
 
     def tell(self, news: News) -> None:
         """Write a message to the pipe. Drop it if the pipe has no reader or is full."""

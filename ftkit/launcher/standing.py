@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Trains
+from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Saved, Trains
 
 PATIENCE_S = 2.0
 """The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
@@ -80,6 +80,9 @@ class Standing:
         self._job = job
         self._groups = {name: _Group(now) for name in names}
         self._first_quorum = 0
+        self._saved: Saved | None = None
+        """The last report of the newest checkpoint, or None if the job writes no checkpoints."""
+        self._save_error = ""
         self._etcd = ""
         """The current etcd error, or an empty string while etcd is usable."""
 
@@ -138,6 +141,10 @@ class Standing:
         if group is None:
             return []
         group.joined = True
+        if isinstance(news, Saved):
+            self._saved = self._saved if news.error else news
+            self._save_error = news.error
+            return []
         if isinstance(news, Formed):
             group.why, group.was_in_quorum = "", True
             return self._formed(group, news)

@@ -135,6 +135,7 @@ class DiLoCo:
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
         """The modules whose forward pass shows that the script has fetched a batch."""
         self._round_thread = RoundThread(self._peers, self._round, num_fragments=len(fragments))
+        self._round_thread.inner.counter = (self._resume_at, lambda: self.local_step)
         self._rounds: Handover[Place] = self._round_thread.handover
         self.last_round = self._round.place(manager.version)
         """The last round that was merged into the model, with its `number`, `version` and `members`."""
@@ -524,4 +525,8 @@ class DiLoCo:
         self._round.load(saved)
         if self._round.number:  # the state may have been saved before its last round was hashed
             self._round.reckon()
-        self._resumed_at = self.local_step = int(saved["local_step"])
+        self._resume_at(int(saved["local_step"]))
+
+    def _resume_at(self, local_step: int) -> None:
+        if not self._hooks:  # A replica that is training keeps its own count.
+            self._resumed_at = self.local_step = local_step

@@ -17,6 +17,7 @@ from typing import Generic, Protocol, TypeVar
 
 from ftkit.core.model import Version
 from ftkit.errors import AlreadyFinished, FtkitError, GroupError, Left
+from ftkit.local.checkpoints import InnerState
 from ftkit.local.handover import Handover, Request, State
 from ftkit.runtime.peers import Peers
 
@@ -106,6 +107,7 @@ class RoundThread(Generic[Place]):
         self.handover: Handover[Place] = Handover(agree, peers.wake)
         self._thread = threading.Thread(target=self._run, name="ftkit-rounds", daemon=True)
         self._closed = False
+        self.inner = InnerState(peers, self.handover, round_.joined)
         # Only the round thread accesses these fields.
         self._stage = State.RESTING
         """How far the current synchronization has progressed: RESTING, GATHERING or REDUCING.
@@ -157,6 +159,7 @@ class RoundThread(Generic[Place]):
         self._peers.wake()
         while self._thread.is_alive():
             self._peers.stop(finished=finished)
+            self.inner.serve()
             self._thread.join(0.1)  # retry, since the thread may have been about to start another wait
         self._peers.let_go_on()
 
@@ -209,6 +212,8 @@ class RoundThread(Generic[Place]):
 
     def _turn(self) -> bool:
         """Wait for the next piece of work and do it. Return False when training has ended."""
+        if self._peers.checkpoints is not None:
+            self._peers.checkpoints.before_step()
         self._peers.rest(self._has_reason)
         idle = self._stage is State.RESTING and not self.handover.requested
         if self._must_hand_over():
@@ -260,6 +265,7 @@ class RoundThread(Generic[Place]):
                 self._peers.join()
                 # unlock the state first: the training thread may be waiting for it, and is needed next
                 self._round.joined()
+                self.inner.hand_over_loaded()
                 self._share_inner_state()
                 asks = max(self._asks, int(self._round.asks()))
                 ahead, wanted = self._peers.greet([self._round.ahead(), asks])
@@ -319,6 +325,7 @@ class RoundThread(Generic[Place]):
         if not self._peers.vote():
             return
         self._apply()
+        self.inner.copy_if_due()
         self.handover.tell(self.handover.committed, self._round.place(self._peers.version))
         self._peers.finish()
         self._round.reckon()

@@ -49,13 +49,16 @@ class LoneKeeper(KeeperClient):
         """
         if isinstance(message, ev.Want):
             number = max(message.version.epoch, message.left, message.offered or 0) + 1
-            if number > 1 and not message.left:  # resumed from a checkpoint, possibly not for the first time
+            # A job may resume from the same checkpoint several times.
+            if message.resumed or (number > 1 and not message.left):
                 number = max(number, number_by_time(time.time()))
             name = self._settings.replica_id
             seat = Seat(name, self._incarnation, message.version)
             record = Record(replica_id=name, incarnation=self._incarnation)  # no peer needs an address
             quorum = Quorum(id=number, seats=(seat,), proposer=name, reason="alone")
             self._on_message(ev.Offer(quorum=quorum, records={name: record}))
+        elif isinstance(message, msg.WhoRemains):
+            self._on_message(msg.Remaining(message.number, (self._settings.replica_id,), 0.0))
         elif isinstance(message, ev.Goodbye):
             self._on_message(msg.Gone())
 

@@ -71,7 +71,8 @@ class Bootstrap:
         self._group_store: object = None  # this reference keeps rank 0's server alive
         incarnation = uuid.uuid4().hex
         self._number = next(_starts)
-        self._training = _trainings[settings.job, settings.replica_id]
+        self.training = _trainings[settings.job, settings.replica_id]
+        """How many training runs this process has completed before this one."""
         self.may_be_left_out = False
         """Whether the script is able to skip this training run.
 
@@ -159,7 +160,7 @@ class Bootstrap:
             cut=self._state.cut(settings.group_world_size),
             user_data=self._user_data,
             trains_locally=self._state.beside_training,
-            run=msgspec.structs.replace(own_run(settings.run_id), training=self._training),
+            run=msgspec.structs.replace(own_run(settings.run_id), training=self.training),
             may_be_left_out=self.may_be_left_out,
             planned_replicas=self._planned_replicas,
         )
@@ -213,7 +214,7 @@ class Bootstrap:
 
         If the script creates another `Manager`, that manager joins the job's next training run.
         """
-        _trainings[self._settings.job, self._settings.replica_id] = self._training + 1
+        _trainings[self._settings.job, self._settings.replica_id] = self.training + 1
 
     def close(self) -> None:
         """Close the connection to the keeper, and the store."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import atexit
 import logging
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -31,10 +32,12 @@ from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec
 from ftkit.runtime.address_monitor import AddressMonitor
 from ftkit.runtime.bootstrap import Bootstrap
+from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
+from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.collectives import Collective
 from ftkit.runtime.compilation import mark_compilations
 from ftkit.runtime.connections import Connections, told_by_each
-from ftkit.runtime.exit_code import has_run_to_its_end, running_script
+from ftkit.runtime.exit_code import before_thread_pools_close, has_crashed, has_run_to_its_end, running_script
 from ftkit.runtime.healing import Healer
 from ftkit.runtime.hooks import Hook, Hooks
 from ftkit.runtime.loading import time_loaders
@@ -100,6 +103,8 @@ class Engine:
         self._num_buckets = 0
         self._warned_of_clipping = False
         self.joined = self.closed = False
+        self.trainer = threading.current_thread()
+        """The thread that has joined the job."""
         self._chooses_group = pg is None
         self.peers: Peers | None = None
         self._merged = 0
@@ -121,6 +126,8 @@ class Engine:
             self._open(opened, pg, transport, user_data)
             self.opened = opened.pop_all()
         atexit.register(_shut_down, weakref.ref(self), running_script())
+        if self.checkpoints is not None:
+            before_thread_pools_close(_shut_down_early, weakref.ref(self), running_script())
 
     def handle_sigterm(self) -> None:
         """Leave the job at the next step boundary when SIGTERM arrives."""
@@ -169,6 +176,12 @@ class Engine:
         )
         opened.callback(quorums.progress.close)
         self.timer = quorums.timer
+        self.checkpoints = quorums.checkpoints = create_checkpointer(
+            quorums, self.state, self.bootstrap.training
+        )
+        """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
+        if self.checkpoints is not None:
+            opened.callback(self.checkpoints.close)
         self.step = TrainingStep(quorums)
         self.passes = self.step.passes
         """The record of the current step's forward and backward passes."""
@@ -263,6 +276,23 @@ class Engine:
         if self.state.received:
             self.state.received = self.saves = False
             self.heals.call()
+        if self.checkpoints is not None and not self.step.started:
+            self.checkpoints.before_step()
+
+    def save_checkpoint(self, *, wait: bool) -> bool:
+        """Write a checkpoint now if that is possible and wanted, and otherwise after the next step."""
+        if self.checkpoints is None:
+            raise ConfigError(
+                "save_checkpoint() needs a directory: pass checkpoint_dir to the Manager, set "
+                "FTKIT_CHECKPOINT_DIR, or use `ftkit launch --checkpoint-dir`"
+            )
+        if self.peers is None and not self.commits.running:
+            self.finish_update()
+            is_between_steps = not (self.step.started or self.step.committing or self.passes.turns.following)
+            if wait and is_between_steps and self.joined and not self.closed:
+                return self.checkpoints.save(Reason.REQUESTED)
+        self.checkpoints.schedule.requested = True
+        return False
 
     def start_timer(self) -> None:
         """Start measuring the step times of the calling thread, which must be the training thread."""
@@ -272,6 +302,8 @@ class Engine:
     def _join_job(self) -> None:
         if not self.joined:
             self._declare_objects()
+            if self.peers is None:
+                self.trainer = threading.current_thread()
             self._choose_group()
             self._healer.check_transport()
             self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
@@ -666,7 +698,7 @@ class Engine:
         try:
             self.finish_step(sys.exc_info()[1])  # The script's own update may have failed.
             if self.joined and self.mailbox.fatal is None and not self.mailbox.gone:
-                self.step.close(finished=finished)
+                self.step.close(finished=finished, ended=ended, saves=ended or not has_crashed())
         finally:
             self.step.batch_check.stop()
             for replica in self.passes.replicas:  # The script may keep training without this manager.
@@ -689,3 +721,10 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
     if ended is None:
         ended = engine.exits_at_end()
     engine.leave(ended=ended)
+
+
+def _shut_down_early(reference: weakref.ref[Engine], script: FrameType | None) -> None:
+    """Like `_shut_down`, but before Python waits for other threads, one of which may still be training."""
+    engine = reference()
+    if engine is not None and engine.trainer is threading.current_thread():
+        _shut_down(reference, script)

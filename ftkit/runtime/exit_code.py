@@ -7,7 +7,12 @@ from __future__ import annotations
 
 import dis
 import functools
+import importlib
+import os
 import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType, TracebackType
 
 from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, ConfigError
@@ -61,3 +66,25 @@ def has_run_to_its_end(script: FrameType | None) -> bool | None:
     # If an exception, including `SystemExit`, has ended a frame, its last instruction is not a return.
     last = dis.opname[script.f_code.co_code[script.f_lasti]]
     return True if last.startswith("RETURN_") else None
+
+
+def has_crashed() -> bool:
+    """Return whether an exception other than `SystemExit` is being handled, or has ended the script."""
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    return error is not None and not isinstance(error, SystemExit)
+
+
+def before_thread_pools_close(function: Callable[..., None], *arguments: object) -> None:
+    """Call `function` at interpreter exit, earlier than `atexit` would.
+
+    The clients of object stores need `concurrent.futures`, which refuses work once `atexit` handlers run.
+    """
+    importlib.import_module("concurrent.futures.thread")  # It must register first, so that it runs later.
+    pid = os.getpid()
+
+    def call() -> None:
+        if os.getpid() == pid:  # Forked processes, such as a data loader's workers, run these hooks too.
+            function(*arguments)
+
+    with suppress(AttributeError, RuntimeError):  # The function is private, and refuses calls during exit.
+        threading._register_atexit(call)  # type: ignore[attr-defined]

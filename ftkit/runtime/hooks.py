@@ -18,6 +18,7 @@ class Hooks:
         self._current_step = current_step
         self._callbacks: list[tuple[Callable[..., Any], bool]] = []
         """Pairs of a callback and a flag. The flag says whether the callback takes the step number."""
+        self.running = False
 
     def add(self, fn: Hook) -> None:
         """Register `fn`, which is passed the step number if it has a required positional parameter."""
@@ -30,8 +31,12 @@ class Hooks:
 
     def call(self) -> None:
         """Run all callbacks."""
-        for fn, takes_step in tuple(self._callbacks):
-            if takes_step:
-                fn(self._current_step())
-            else:
-                fn()
+        self.running = True
+        try:
+            for fn, takes_step in tuple(self._callbacks):
+                if takes_step:
+                    fn(self._current_step())
+                else:
+                    fn()
+        finally:
+            self.running = False

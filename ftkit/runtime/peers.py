@@ -51,7 +51,7 @@ class Peers:
         group twice.
         """
         quorums, settings = step.quorums, step.quorums.settings
-        self._inner = state.take("user")
+        self.inner = state.take("user")
         """The load and save functions for the script's own state, or None.
 
         That state is everything except the synchronized parameters. An example is the inner optimizer's
@@ -66,6 +66,7 @@ class Peers:
         It is used if the other replicas committed that result, but this replica missed the decision. It
         returns False if this replica does not have the result.
         """
+        self.checkpoints = quorums.checkpoints
         self._step = step
         self._rank = step.rank
         self._mailbox = quorums.mailbox
@@ -75,6 +76,8 @@ class Peers:
         self._attempted = BROKEN
         """The version that the parameters get if the most recently started synchronization succeeds."""
         self._awaits = self._stopped = False
+        self.has_ended = False
+        """Whether the background thread has stopped."""
         # These methods are delegated unchanged.
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
         self.vote, self.finish, self.told = step.vote, step.finish, step.told
@@ -110,7 +113,7 @@ class Peers:
         script's save or load function on the training thread. Apart from that call, training continues. A
         failure only logs a warning.
         """
-        quorums, inner = self._step.quorums, self._inner
+        quorums, inner = self._step.quorums, self.inner
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
         assert quorum is not None, "a quorum has been joined"
         shares = inner is not None and healer.can_lend
@@ -123,7 +126,7 @@ class Peers:
                 ask(lambda: healer.lend(quorum.id, inner[1]))
             elif inner is not None and new:
                 state = self._borrow(quorum.id, names[len(names) - first])
-                ask(lambda: _hand_over(inner[0], state))
+                ask(lambda: hand_over(inner[0], state))
             # no round starts before this barrier, so training does not wait for new replicas
             self.agree([0], wait_long=True)
 
@@ -223,7 +226,7 @@ class Peers:
         If the other replicas keep training, the watchdog makes this replica leave. They then do not wait for
         it.
         """
-        self._step.has_ended = True
+        self._step.has_ended = self.has_ended = True
 
     # -- a round -------------------------------------------------------------------------------------
 
@@ -324,12 +327,13 @@ class Peers:
         return True
 
 
-def _hand_over(load: Load, state: dict[str, object]) -> None:
+def hand_over(load: Load, state: dict[str, object]) -> None:
     """Pass a peer's state to the script's load function, if the state has arrived."""
     if "state" in state:
         try:
             load(state["state"])
         except Exception:
             logger.warning(
-                "`load_state_dict` failed on the state received from another replica", exc_info=True
+                "`load_state_dict` failed on the state received from another replica or a checkpoint",
+                exc_info=True,
             )

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import TYPE_CHECKING
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
@@ -40,6 +41,9 @@ from ftkit.runtime.mailbox import Mailbox
 from ftkit.runtime.progress import ProgressReporter
 from ftkit.runtime.telemetry import Timeline
 from ftkit.runtime.timer import StepTimer, Use
+
+if TYPE_CHECKING:
+    from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 
 logger = logging.getLogger(__name__)
 
@@ -104,6 +108,8 @@ class Quorums:
         self.mailbox = mailbox
         self.connections = connections
         self.healer = healer
+        self.checkpoints: Checkpointer | None = None
+        """The job's checkpoints, or None without `checkpoint_dir`."""
         self.progress = ProgressReporter()
         self.timer = StepTimer()
         self._salvage_wait_s = 0.0
@@ -271,13 +277,16 @@ class Quorums:
         The method raises the same errors as `Manager.start_step`.
         """
         rank = self.rank
-        if rank.phase is Phase.READY and not (rank.error or rank.leaving or self.connections.group_votes):
+        is_calm = not (rank.error or rank.leaving or self.owes_checkpoint)
+        if rank.phase is Phase.READY and is_calm and not self.connections.group_votes:
             return  # the usual case: a single rank has nothing to agree on
         until = None if can_resume is None else time.monotonic() + SAVE_S
         while True:
             self.agree()
             if rank.phase is Phase.READY:
                 self._form_once()
+            if self.checkpoints is not None and self.checkpoints.prepare(may_block=until is None):
+                continue
             if rank.phase is Phase.OUT:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
@@ -303,6 +312,11 @@ class Quorums:
         """Return how long the salvager has waited for quorums since the previous call, in seconds."""
         seconds, self._salvage_wait_s = self._salvage_wait_s, 0.0
         return seconds
+
+    @property
+    def owes_checkpoint(self) -> bool:
+        """Whether the members must read or write a checkpoint before they run any other collective."""
+        return self.checkpoints is not None and self.checkpoints.is_owed
 
     def agree(self, *, can_salvage: bool = False) -> bool:
         """Exchange status with the other ranks of this replica group, so that all of them act alike.
@@ -397,7 +411,8 @@ class Quorums:
         if unreached:
             named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
             logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
-        self._keeper.send(self.rank.want(offered=offered, unreached=unreached))
+        unsaved = self.checkpoints is not None and self.checkpoints.is_unsaved
+        self._keeper.send(self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved))
         return unreached
 
     @contextmanager
@@ -438,11 +453,14 @@ class Quorums:
             if rank.resumes and not (can_resume is not None and can_resume()):
                 rank.give_step_up()
             timeout = self.settings.quorum_timeout if rank.joins else None
-            greetings = self.connections.votes.highest(rank.greeting(), timeout_s=timeout)
+            more = [] if self.checkpoints is None else self.checkpoints.greeting()
+            greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
             self.connections.close_previous()
             with self._lock:
-                rank.met(greetings)
+                rank.met(greetings[len(more) :])
             self.quorum, self._unmet = quorum, {}
+            if self.checkpoints is not None:
+                self.checkpoints.met(quorum, self.offers[quorum.id].records, greetings[: len(more)])
             if rank.phase not in (Phase.COMPARING, Phase.HEALING) or self.healer.forms_meanwhile:
                 self._form_once()
             if quorum.after:
@@ -536,6 +554,8 @@ class Quorums:
     def _leave_job(self) -> None:
         """Leave the job gracefully, and stop training in this process."""
         why = self.rank.leaving
+        if self.checkpoints is not None and why != FINISHED:
+            self.checkpoints.before_exit(ended=self.finished)
         self.say_goodbye(planned=self.rank.planned, finished=self.finished)
         if why == FINISHED:
             logger.warning(

@@ -203,7 +203,7 @@ class StateRegistry:
             is_live = is_plain(tensor) and tensor.untyped_storage().data_ptr() in live
             return tensor.detach().clone() if is_live else tensor
 
-        return {name: _mapped(part, detach) for name, part in state.items()}
+        return {name: map_tensors(part, detach) for name, part in state.items()}
 
     def _let_script_rebuild(self, state: Mapping[str, object]) -> None:
         """Call the script's `load_state_dict` before restoring the structure, and ignore errors.
@@ -216,7 +216,7 @@ class StateRegistry:
         with self._calling():
             for name in sorted(self._parts):
                 try:
-                    self._parts[name][0](_mapped(state[name], lambda tensor: tensor))
+                    self._parts[name][0](map_tensors(state[name], lambda tensor: tensor))
                 except Exception as error:
                     logger.debug(
                         "could not load the state part %r yet; retrying after the model structure is "
@@ -281,6 +281,12 @@ class StateRegistry:
             reshard(model)
         return [p for model in self._models.values() for p in model.parameters()]
 
+    def trained(self) -> list[torch.Tensor]:
+        """Return the parameters and the optimizers' tensors, which normally change only in an update."""
+        states = (state for optimizer in self._optimizers for state in optimizer.state.values())
+        values = (value for state in states if isinstance(state, Mapping) for value in state.values())
+        return [*self._parameters(), *(value for value in values if isinstance(value, torch.Tensor))]
+
     def cut(self, ranks: int) -> str:
         """Return a hash of this rank's sharding layout, and store this rank's shards in `boxes`.
 
@@ -332,20 +338,24 @@ class StateRegistry:
         The lines say how gradients are sent. They also list the parameters that each model had when it was
         registered.
         """
-        return (*self._ways, *(line for lines in self._layouts.values() for line in lines))
+        return (*self._ways, *self.parameter_layout())
+
+    def parameter_layout(self) -> tuple[str, ...]:
+        """Return one line for each parameter that the models had when they were registered."""
+        return tuple(line for lines in self._layouts.values() for line in lines)
 
 
-def _mapped(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:
+def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:
     """Copy the containers of a state, and apply a function to its tensors."""
     if isinstance(state, torch.Tensor):
         return function(state)
     if isinstance(state, dict):
         copied = copy.copy(state)  # keeps the type, and the `_metadata` of a module's state dict
         for key, value in state.items():
-            copied[key] = _mapped(value, function)
+            copied[key] = map_tensors(value, function)
         return copied
     if isinstance(state, list | tuple) and type(state) in (list, tuple):
-        return type(state)(_mapped(value, function) for value in state)
+        return type(state)(map_tensors(value, function) for value in state)
     return state
 
 

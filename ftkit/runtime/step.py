@@ -46,6 +46,7 @@ class TrainingStep:
         self.rank = quorums.rank
         self._mailbox = quorums.mailbox
         self._connections = quorums.connections
+        self._checkpoints = quorums.checkpoints
         self._progress = quorums.progress
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
@@ -321,7 +322,7 @@ class TrainingStep:
 
         No other collective may run before that.
         """
-        return self.rank.phase in (Phase.COMPARING, Phase.HEALING)
+        return self.rank.phase in (Phase.COMPARING, Phase.HEALING) or self.quorums.owes_checkpoint
 
     def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
         """Run a small collective between two steps, for example to average metrics.
@@ -418,6 +419,8 @@ class TrainingStep:
         waiting = self._timer.begin_wait()
         try:
             self._end_reductions()
+            if self._checkpoints is not None:
+                self._checkpoints.before_vote()
             self.started = False
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
@@ -435,14 +438,20 @@ class TrainingStep:
     def _decide(self) -> bool:
         """Vote with the other replicas and within this group, and return whether the step is committed."""
         times = self.meter.ballot()
-        reduced = self._cast(times)
+        saving = [] if self._checkpoints is None else self._checkpoints.ballot()
+        reduced = self._cast(times + saving)
+        if reduced and saving:
+            reduced, saving = reduced[: -len(saving)], reduced[-len(saving) :]
         end = 0 if reduced is None else len(reduced) - len(times)
         outcome = self.rank.count(reduced and reduced[: end - SLOTS])
-        agreed = self._agree(outcome + self.meter.group_words())
+        agreed = self._agree(outcome + saving + self.meter.group_words())
         committed = self.rank.conclude(agreed[: len(outcome)])
         if committed and reduced:
+            middle = len(outcome) + len(saving)
             self.batch_check.compare(reduced[end - SLOTS : end], self._replica_rank())
-            self.meter.commit(times, reduced[end:], agreed[len(outcome) :])
+            self.meter.commit(times, reduced[end:], agreed[middle:])
+            if self._checkpoints is not None:
+                self._checkpoints.count(agreed[len(outcome) : middle])
         return committed
 
     def _replica_rank(self) -> int:
@@ -461,11 +470,11 @@ class TrainingStep:
         self._computing = False
         self._salvager.wait_idle()
 
-    def _cast(self, times: list[int]) -> list[int] | None:
+    def _cast(self, more: list[int]) -> list[int] | None:
         """Send this rank's vote on the step, and return the combined votes of all replicas.
 
         A vote is a list of integers, and the lists are all-reduced with MAX. Return None if the step had
-        already failed, or if the exchange fails. `times` is appended to the vote, and does not affect it.
+        already failed, or if the exchange fails. `more` is appended to the vote, and does not affect it.
         """
         rank = self.rank
         if rank.error or self.collectives.failed:
@@ -476,7 +485,7 @@ class TrainingStep:
             digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
             ready, taken = self.quorums.enterable(), self.passes.taken
             ballot = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=taken)
-            ballot += self.batch_check.ballot(self._replica_rank()) + times
+            ballot += self.batch_check.ballot(self._replica_rank()) + more
             self._connections.votes.reduced = self.collectives.num_begun
             reduced = self._connections.votes.highest(ballot)
         except GroupError as error:
@@ -518,8 +527,12 @@ class TrainingStep:
         self._computing = False
         self._salvager.close()
 
-    def close(self, *, finished: bool) -> None:
-        """Wait until the peers have read the last vote, and then leave the job."""
+    def close(self, *, finished: bool, ended: bool, saves: bool) -> None:
+        """Wait until the peers have read the last vote, and then leave the job.
+
+        `ended` means that training is complete, and `finished` that this replica records that in etcd. With
+        `saves`, the state is written to a checkpoint unless other replicas continue with it.
+        """
         if self.committing:
             self.finish()
         self.stop()
@@ -528,4 +541,9 @@ class TrainingStep:
             with suppress(GroupError):
                 self._connections.votes.reduced = ALL  # Peers within a step then notice the exit quickly.
                 self._connections.votes.highest([0], timeout_s=LAST_WORD_S)
+        if saves and self._checkpoints is not None:
+            if not ended:  # The peers must not wait for this replica meanwhile.
+                self.quorums.leave("the script has exited", asked=bool(self.signalled))
+                self.abort(0, f"{self.quorums.settings.replica_id} leaves")
+            self._checkpoints.before_exit(ended=ended)
         self.quorums.say_goodbye(finished=finished)

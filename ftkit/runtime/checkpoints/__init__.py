@@ -1,0 +1,1 @@
+"""Write checkpoints of the replicated state while training runs, and resume from them."""

@@ -1,0 +1,173 @@
+"""Write one rank's share of a checkpoint, and wait until the checkpoint is committed.
+
+The writers communicate only through storage, so a checkpoint completes even if no further step follows. Each
+writer stores its share and then a receipt. Rank 0 of the first writer waits for all receipts, writes the
+manifest and deletes old checkpoints. All other ranks wait for the manifest.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+import math
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from ftkit.checkpoint.share import Share
+from ftkit.checkpoint.store import CheckpointStore, Receipt
+from ftkit.config import Settings
+from ftkit.core.model import Quorum, Seat, Version
+from ftkit.errors import CheckpointError
+from ftkit.runtime.checkpoints.claim import Claim
+from ftkit.runtime.checkpoints.membership import Membership
+
+logger = logging.getLogger(__name__)
+
+PROOF_S = 0.5
+"""For how many seconds a proof of membership allows a replica to commit and to delete."""
+_FIRST_PAUSE_S, _LAST_PAUSE_S = 0.005, 1.0
+
+
+class Outcome(enum.Enum):
+    """How an attempt has ended for one rank."""
+
+    COMMITTED = "the checkpoint exists"
+    LOST = "a writer has died or was excluded, or the attempt was stopped"
+    LATE = "a writer is alive, but its share has not arrived"
+    FAILED = "the checkpoint can never be committed, because of an error on this rank"
+
+
+@dataclass(frozen=True)
+class Directory:
+    """The checkpoint directory, together with what decides whether this rank may write to it."""
+
+    settings: Settings
+    store: CheckpointStore
+    claim: Claim
+    membership: Membership
+
+
+@dataclass(frozen=True, kw_only=True)
+class Assignment:
+    """What the writers of one checkpoint have in common."""
+
+    name: str
+    version: Version
+    quorum: Quorum
+    writers: tuple[Seat, ...]
+    info: Mapping[str, object]
+    is_last: bool = False
+    """Whether no other member of `quorum` will train again once the shares are written."""
+
+
+class Attempt:
+    """One rank's part in writing one checkpoint."""
+
+    def __init__(self, directory: Directory, assignment: Assignment, share: Share) -> None:
+        self._directory = directory
+        self._store = directory.store
+        self.assignment = assignment
+        self.share = share
+        self.commits = share.writer == 0 and share.rank == 0
+        """Whether this rank writes the manifest."""
+        self.write_s = 0.0
+        self.error: Exception | None = None
+        self._stopped = threading.Event()
+        self.has_failed_elsewhere = False
+        self._proven_until = -math.inf
+
+    def stop(self, *, has_failed: bool = False) -> None:
+        """Stop waiting for the other writers. `has_failed` means that one of them has reported an error."""
+        self.has_failed_elsewhere = self.has_failed_elsewhere or has_failed
+        self._stopped.set()
+
+    def write(self) -> bool:
+        """Store this rank's share, and return whether that succeeded."""
+        began = time.monotonic()
+        with self._catching():
+            self._store.write(self.assignment.name, self.share, stage=False)
+        self.write_s = time.monotonic() - began
+        return self.error is None
+
+    def complete(self, patience_s: float) -> Outcome:
+        """Wait for the other writers and for the commit, after `write`.
+
+        The wait ends after `patience_s`, or after twice the time of this rank's write if that is longer.
+        """
+        outcome = Outcome.FAILED if self.commits else Outcome.LOST
+        with self._catching():
+            outcome = self._wait(time.monotonic() + max(patience_s, 2 * self.write_s))
+        # Any other rank must keep the files, because the first writer may be committing them right now.
+        if outcome is not Outcome.COMMITTED and (self.commits or self.has_failed_elsewhere):
+            self.discard()
+        return outcome
+
+    @contextmanager
+    def _catching(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if not isinstance(error, CheckpointError):
+                logger.exception("unexpected error while writing a checkpoint")
+            self.error = error
+
+    def _wait(self, until: float) -> Outcome:
+        name, writers, pause = self.assignment.name, self.assignment.writers, _FIRST_PAUSE_S
+        while True:
+            # The order matters: a writer that left after its write must not look like a missing share.
+            is_stopped = self._stopped.is_set()
+            remaining = self._directory.membership.remaining(self.assignment.quorum, writers)
+            if self.commits:
+                receipts = self._store.receipts(name)
+                if len(receipts) == len(writers) * self.share.ranks and self._commit(receipts):
+                    return Outcome.COMMITTED
+            elif self._store.is_committed(name):
+                return Outcome.COMMITTED
+            if is_stopped or len(remaining) < len(writers):
+                return Outcome.LOST
+            if time.monotonic() > until:
+                return Outcome.LATE
+            self._stopped.wait(pause)
+            pause = min(1.2 * pause, _LAST_PAUSE_S)
+
+    def _commit(self, receipts: list[Receipt]) -> bool:
+        name, version, info = self.assignment.name, self.assignment.version, self.assignment.info
+        if not self._is_allowed():
+            return False
+        if not self._store.commit(name, receipts, info=info, number=version.epoch, allowed=self._is_allowed):
+            return False
+        try:
+            self._store.prune(self._directory.settings.checkpoint_keep, allowed=self._is_allowed)
+        except CheckpointError as error:
+            logger.warning("could not delete old checkpoints: %s", error)
+        return True
+
+    def _is_allowed(self) -> bool:
+        """Return whether this replica may commit or delete right now (C2).
+
+        The proof expires, so a process that is suspended during the check must repeat the check.
+        """
+        while time.monotonic() >= self._proven_until:
+            self._directory.claim.check()  # Storage may be slow, so its answer does not count as time.
+            began, quorum = time.monotonic(), self.assignment.quorum
+            is_last = self.assignment.is_last or len(quorum.seats) == 1
+            if not self._directory.membership.is_proven(quorum, is_last=is_last):
+                return False
+            self._proven_until = began + PROOF_S
+        return True
+
+    def discard(self) -> None:
+        """Delete the files of an attempt that can never be committed. They may be filling the disk."""
+        try:
+            if self._is_allowed():
+                self._store.discard(self.assignment.name)
+        except CheckpointError as error:
+            logger.debug("the files of %s are left for a later cleanup: %s", self.assignment.name, error)
+
+    @property
+    def cannot_be_shared(self) -> bool:
+        """Whether the attempt failed because the writers' shares do not fit together."""
+        return type(self.error) is CheckpointError

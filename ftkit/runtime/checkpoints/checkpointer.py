@@ -1,0 +1,288 @@
+"""Connect checkpoints to the life of a rank: its quorums, its steps and its exit.
+
+`Quorums`, `TrainingStep` and `Engine` call this module at fixed points. It decides whether to resume or to
+save there, and leaves the work to `Resumer` and `Saver`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+
+from ftkit.checkpoint.store import Checkpoint, CheckpointStore
+from ftkit.config import FIELDS, is_set
+from ftkit.core.checkpoints import Schedule
+from ftkit.core.model import BROKEN, Quorum, Record
+from ftkit.core.rank import Phase
+from ftkit.errors import Aborted, CheckpointError, ConfigError, GroupError
+from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.checkpoints.attempt import Directory
+from ftkit.runtime.checkpoints.claim import Claim
+from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
+from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.resume import Resumer, has_no_state
+from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.connections import first_line
+from ftkit.runtime.quorums import Quorums
+from ftkit.runtime.sections import section
+from ftkit.runtime.state import StateRegistry
+
+logger = logging.getLogger(__name__)
+
+HAND_OVER_S = 0.5
+"""How long a replica that leaves waits for its peers to continue without it, before it saves the state."""
+
+
+def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int) -> Checkpointer | None:
+    """Return the checkpointer for a script's training number `training`, or None without `checkpoint_dir`.
+
+    If the directory comes from the environment, all trainings of a script get the same one. Each later
+    training then uses a subdirectory.
+    """
+    settings = quorums.settings
+    url = settings.checkpoint_dir
+    if url is None:
+        defaults = {field.name: field.default for field in FIELDS if field.name.startswith("checkpoint_")}
+        for name in (name for name, default in defaults.items() if getattr(settings, name) != default):
+            raise ConfigError(f"{name} is set, but checkpoint_dir is not, so no checkpoint would be written")
+        return None
+    if training and is_set("checkpoint_dir"):
+        url = f"{url.rstrip('/')}/training-{training + 1}"
+    return Checkpointer(CheckpointStore(url), quorums, registry)
+
+
+class Checkpointer:
+    """The checkpoints of one rank."""
+
+    def __init__(self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry) -> None:
+        settings = self._settings = quorums.settings
+        self._quorums = quorums
+        self._rank = quorums.rank
+        self._registry = registry
+        self._claim = Claim(store, settings.job)
+        self._membership = Membership(quorums)
+        directory = Directory(settings, store, self._claim, self._membership)
+        self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
+        self.contents = Contents(registry, settings.job)
+        self._saver = Saver(directory, quorums, self.contents, self.schedule)
+        self._resumer = Resumer(directory, quorums, self.contents, self._saver)
+        self._looks = self._saves = False
+        """What the members of a new quorum must do first: look for a checkpoint, or save their state."""
+        self._tried = BROKEN
+        """The last version that this rank has tried to save because the job had too few replicas."""
+        self._requested = BROKEN
+        """The last version that the script has saved with `save_checkpoint`."""
+        self._voting_since = 0.0
+        self._discards = self._has_discarded = False
+
+    @property
+    def resumed(self) -> Checkpoint | None:
+        """The checkpoint whose state this rank holds, or None once a step has been committed since."""
+        loaded = self._resumer.loaded
+        return loaded if loaded is not None and version_of(loaded) == self._rank.version else None
+
+    @contextmanager
+    def _stalling(self) -> Iterator[None]:
+        """Mark a block in which training waits for a checkpoint, so that it is not taken for a hang."""
+        with ExitStack() as stack:
+            if self.contents.local is None:  # Otherwise this is not the training thread.
+                stack.enter_context(
+                    section(
+                        self._quorums.progress,
+                        self._quorums.timer,
+                        "checkpoint",
+                        self._settings.quorum_timeout,
+                    )
+                )
+            yield
+
+    # -- a new quorum ----------------------------------------------------------------------------------
+
+    @property
+    def is_unsaved(self) -> bool:
+        """Whether this replica would save its state before it waits for more replicas."""
+        return self._claim.token > 0 and self._rank.version not in (self._saver.saved, self._tried)
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether `prepare` has work to do before the next step."""
+        return self._looks or self._saves
+
+    def greeting(self) -> list[int]:
+        """Return this rank's values for the rendezvous of a quorum."""
+        return [self._claim.token, self.is_unsaved, *self.schedule.greeting(time.monotonic())]
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Take the combined values of a rendezvous, and decide what the members must do before they train."""
+        plan = self._rank.plan
+        assert plan is not None, "the rendezvous has made a plan"
+        self._saver.staged.wait()  # A heal may follow.
+        if not quorum.after:  # After a failure, some members may never have begun their shares.
+            self._saver.stop()
+        self._claim.token, unsaved, *schedule = reduced
+        self.schedule.met(schedule, time.monotonic())
+        self.contents.cuts = {name: record.cut for name, record in records.items()}
+        if self.contents.layout is None:
+            self.contents.layout = self._registry.parameter_layout()
+        may_have_missed = not quorum.after and quorum.id > plan.version.epoch + 1
+        self._looks = has_no_state(plan.version, self._claim.token) or may_have_missed
+        self._saves = bool(unsaved) and len(quorum.seats) < self._settings.min_replicas
+        self._saves = self._saves and quorum.finished_at is None
+        self._keep_claim()
+
+    @property
+    def _leads(self) -> bool:
+        """Whether this rank acts for the whole job. It is never a replica that has just joined."""
+        plan = self._rank.plan
+        is_first = plan is not None and plan.sources[0] == self._settings.replica_id
+        return is_first and self._settings.group_rank == 0
+
+    def _keep_claim(self) -> None:
+        quorum = self._quorums.quorum
+        if quorum is not None and self._leads and self._claim.token:
+            self._claim.keep(lambda: self._membership.is_proven(quorum, is_last=True))
+        else:
+            self._claim.keep(None)
+
+    def prepare(self, *, may_block: bool) -> bool:
+        """Do what is owed in a new quorum. Return True if the ranks must agree on their status again."""
+        phase = self._rank.phase
+        if phase in (
+            Phase.COMPUTING,
+            Phase.OUT,
+            Phase.LEAVING,
+        ):  # The step was salvaged, or the quorum is over.
+            self._looks = self._saves = False
+        elif may_block and self._looks and phase is not Phase.MEETING:
+            self._looks = False
+            self._look()
+            return True
+        elif may_block and self._saves and phase is Phase.READY:
+            self._saves = False
+            if self._rank.lacks_members:
+                self._tried = self._rank.version
+                self.save(Reason.WAITING)
+                self._quorums.fail(Aborted("fewer than min_replicas replica groups are left"))
+                return True
+        return False
+
+    def _look(self) -> None:
+        plan, quorums = self._rank.plan, self._quorums
+        assert plan is not None, "the rendezvous has made a plan"
+        if self._rank.quorum is not None and self._rank.quorum.finished_at is not None:
+            return
+        quorums.progress.mark(StepPhase.HEALING)
+        quorums.blocked_since = time.monotonic()
+        try:
+            is_new = has_no_state(plan.version, self._claim.token)
+            if is_new or self._resumer.is_outdated(plan.version, looks=self._leads):
+                self._resumer.resume(plan.version, leads=self._leads)
+        except GroupError as error:
+            quorums.fail(error)
+            quorums.cut()
+        except (CheckpointError, ConfigError) as error:
+            self._claim.close(release=True)
+            quorums.say_goodbye(how=f"gave up: {first_line(error)}")
+            raise
+        finally:
+            quorums.blocked_since = None
+        self._keep_claim()
+        resumed = self.resumed
+        if resumed is not None and self.contents.local is None:
+            self._discards = resumed.info.get("reason") == Reason.FINAL.value
+
+    # -- a step ----------------------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Begin the checkpoint that the members have agreed on, if any. The state is that of a heal now."""
+        if self._rank.loop.place or self._rank.phase is not Phase.READY:
+            return
+        if self._has_discarded:
+            self._discards = self._has_discarded = False
+        if self.schedule.due:
+            with self._stalling():
+                self._saver.start()
+
+    def before_vote(self) -> None:
+        """Wait until the state may change, and discard the first step after a final checkpoint.
+
+        A loop such as `while manager.current_step() < 1000` begins that step before it knows the step
+        number. The discarded step lets the loop end, so running a finished job again changes nothing.
+        """
+        if not self._saver.staged.is_set():
+            with self._stalling():
+                self._saver.staged.wait()
+        if self._discards and self.resumed is not None:
+            self._has_discarded = True
+            self._quorums.fail(Aborted("the script may have reached its end at the step of the checkpoint"))
+
+    def ballot(self) -> list[int]:
+        """Return this rank's values for the commit vote."""
+        now = self._voting_since = time.monotonic()
+        busy = self._saver.is_busy  # The thread sets `has_failed` before it ends.
+        return self.schedule.ballot(
+            self._rank.version.step + 1, now, busy=busy, failed=self._saver.has_failed
+        )
+
+    def count(self, reduced: Sequence[int]) -> None:
+        """Take the combined values of the vote that has committed a step."""
+        self._membership.voted_at = self._voting_since
+        if self.schedule.count(reduced):
+            self._saver.stop(has_failed=True)
+
+    # -- saving at once --------------------------------------------------------------------------------
+
+    def save(self, reason: Reason) -> bool:
+        """Write the current state unless it is stored already. Return whether it is in storage now.
+
+        All ranks of the group must call this method together, while the state does not change.
+        """
+        rank, saver, connections = self._rank, self._saver, self._quorums.connections
+        with self._stalling():
+            try:
+                has_state = rank.plan is not None and rank.version >= rank.plan.version and self._claim.token
+                is_unfit = not has_state or rank.version.step <= 0
+                if connections.agree([is_unfit], timeout_s=self._settings.heal_timeout)[0]:
+                    return False
+                saver.stop()
+                saver.wait(self._settings.timeout)
+                is_early = self._requested == rank.version and reason is not Reason.REQUESTED
+                if not connections.agree([saver.saved != rank.version or is_early])[0]:
+                    return True
+                if not saver.save(reason):
+                    return False
+            except GroupError as error:
+                logger.warning("no checkpoint was written, because a rank has exited: %s", first_line(error))
+                return False
+        self._requested = rank.version if reason is Reason.REQUESTED else BROKEN
+        return True
+
+    def before_exit(self, *, ended: bool) -> None:
+        """Save the state, unless other replicas continue with it. `ended` means that training is complete."""
+        rank, quorum = self._rank, self._quorums.quorum
+        if quorum is None:
+            return
+        self._quorums.progress.mark(StepPhase.LEAVING)
+        if rank.planned and not rank.all_leave:
+            self._saver.wait(self._settings.timeout)
+            return
+        if not (ended or rank.planned):
+            self._wait_for_successors(quorum)
+        is_saved = self.save(Reason.FINAL if ended else Reason.EXIT)
+        self._claim.close(release=is_saved)
+
+    def _wait_for_successors(self, quorum: Quorum) -> None:
+        until = time.monotonic() + HAND_OVER_S
+        while time.monotonic() < until:
+            names = [seat.replica_id for seat in self._membership.remaining(quorum, quorum.seats)]
+            if len(names) < 2 or self._settings.replica_id not in names:
+                return
+            time.sleep(HAND_OVER_S / 10)
+
+    def close(self) -> None:
+        """Stop the background threads."""
+        self._saver.stop()
+        self._saver.wait(self._settings.timeout)
+        self._claim.close()

@@ -1,0 +1,123 @@
+"""Define what a checkpoint contains, and move it out of and into the live state.
+
+A checkpoint holds the state that a joining replica would receive. With LocalSGD or DiLoCo, it also holds the
+script's own state, such as the inner optimizer, from one replica.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+import torch
+
+from ftkit.checkpoint.store import Checkpoint
+from ftkit.core.model import BROKEN, Version
+from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
+from ftkit.keeper.admission import first_difference
+from ftkit.runtime.state import StateRegistry
+
+INNER = "ftkit inner state"
+"""The key of the state that differs between the replicas in local training."""
+
+
+class Reason(enum.Enum):
+    """Why a checkpoint is written. The values are stored in the manifest."""
+
+    PERIODIC = "periodic"
+    REQUESTED = "requested"
+    FINAL = "final"
+    EXIT = "exit"
+    WAITING = "waiting"
+
+
+class LocalTraining(Protocol):
+    """The part of LocalSGD and DiLoCo that checkpoints need."""
+
+    def copy_inner(self) -> object:
+        """Return a copy of the script's own state, taken on the training thread."""
+
+    def load_inner(self, state: object) -> None:
+        """Load what `copy_inner` has returned."""
+
+    def unlock(self) -> None:
+        """Unlock the global parameters, which saving the state has locked."""
+
+
+class Contents:
+    """The state of one rank, as it is written to checkpoints and read from them."""
+
+    def __init__(self, registry: StateRegistry, job: str) -> None:
+        self._registry = registry
+        self._job = job
+        self.local: LocalTraining | None = None
+        self.cuts: dict[str, str] = {}
+        """The hash of the sharding layout of each member of the last quorum."""
+        self.layout: tuple[str, ...] | None = None
+        """The parameters of the models as they were when this rank joined the job."""
+
+    @contextmanager
+    def collect(self, *, with_inner: bool = False) -> Iterator[dict[str, object]]:
+        """Yield the live state. All ranks of the group must call this together (H5)."""
+        if self.local is None:
+            yield self._registry.save()
+            return
+        inner = {INNER: self.local.copy_inner()} if with_inner else {}
+        try:
+            yield {**self._registry.save(), **inner}
+        finally:
+            self.local.unlock()
+
+    def trained(self) -> list[torch.Tensor]:
+        """Return the tensors that are expected to change only after the commit vote."""
+        return [] if self.local is not None else self._registry.trained()
+
+    def is_rebuild(self, state: object) -> bool:
+        """Return whether loading `state` changes the structure of the models or optimizers."""
+        return self._registry.is_rebuild(state)
+
+    def load(self, state: object, *, is_rebuild: bool) -> None:
+        """Load a checkpoint's state in the same way as a peer's state."""
+        inner = state.pop(INNER, None) if isinstance(state, dict) else None
+        self._registry.load(state, is_rebuild=is_rebuild)
+        if self.local is not None and inner is not None:
+            self.local.load_inner(inner)
+
+    def describe(self, reason: Reason) -> dict[str, object]:
+        """Return the values that the manifest stores besides the state."""
+        return {"job": self._job, "reason": reason.value, "layout": list(self.layout or ())}
+
+    def check(self, checkpoint: Checkpoint, url: str) -> None:
+        """Raise an error if a checkpoint belongs to another job or model."""
+        job, layout = checkpoint.info.get("job", self._job), tuple(checkpoint.info.get("layout", ()))
+        if job != self._job:
+            raise CheckpointDirInUse(
+                f"{url} holds the checkpoints of the job {job!r}, but this job is {self._job!r}. To resume "
+                f"that job, set the job name to {job!r}. Otherwise use another checkpoint_dir"
+            )
+        if layout and self.layout and layout != self.layout:
+            difference = first_difference(self.layout, layout, where="the checkpoint")
+            if difference is not None:
+                raise mismatch(checkpoint, url, difference)
+
+    @staticmethod
+    def covers(checkpoint: Checkpoint, version: Version, reason: Reason) -> bool:
+        """Return whether `checkpoint` makes it unnecessary to write `version` for `reason`."""
+        # The script may change its state after `save_checkpoint`, for example by stepping a scheduler.
+        is_early = checkpoint.info.get("reason") == Reason.REQUESTED.value and reason is not Reason.REQUESTED
+        return version_of(checkpoint) > version or (version_of(checkpoint) == version and not is_early)
+
+
+def version_of(checkpoint: Checkpoint) -> Version:
+    """Return the version of the state in a checkpoint."""
+    return BROKEN if checkpoint.manifest is None else Version(checkpoint.manifest.number, checkpoint.step)
+
+
+def mismatch(checkpoint: Checkpoint, url: str, difference: object) -> CheckpointMismatch:
+    """Return the error for a checkpoint that does not fit this script."""
+    return CheckpointMismatch(
+        f"the checkpoint {checkpoint.name} in {url} belongs to another model or script: {difference}. Use "
+        "another checkpoint_dir for a new training"
+    )

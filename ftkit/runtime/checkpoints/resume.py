@@ -1,0 +1,157 @@
+"""Load the newest checkpoint when no member of a quorum has a newer state.
+
+All members read the checkpoint. They then end the quorum and request another one, as replicas do whose script
+has loaded a checkpoint before its first step. The usual rules then choose among their states (I4), and the
+new quorum gets a higher id than any quorum before the checkpoint (I9).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+
+from ftkit.checkpoint.store import Checkpoint
+from ftkit.core.model import BROKEN, FRESH, Version
+from ftkit.errors import Aborted, ConfigError, FtkitError, GroupError, StorageError
+from ftkit.runtime.checkpoints.attempt import Directory
+from ftkit.runtime.checkpoints.contents import Contents, mismatch, version_of
+from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.quorums import Quorums
+from transport import StateMismatch, UnsupportedState
+from transport.state.tree import flatten
+
+logger = logging.getLogger(__name__)
+
+LOOK_S = 5.0
+"""How long a running job waits for storage when it checks for a checkpoint that is newer than its state."""
+
+
+class Resumer:
+    """Compares the state of a quorum with the checkpoint directory. All members call the methods together."""
+
+    def __init__(self, directory: Directory, quorums: Quorums, contents: Contents, saver: Saver) -> None:
+        self._directory = directory
+        self._store = directory.store
+        self._settings = directory.settings
+        self._quorums = quorums
+        self._contents = contents
+        self._saver = saver
+        self.loaded: Checkpoint | None = None
+        """The checkpoint that this rank has loaded last."""
+        self._compared = BROKEN
+        """The version that was last found to be at least as new as all usable checkpoints."""
+
+    def is_outdated(self, version: Version, *, looks: bool) -> bool:
+        """Return whether storage has a newer checkpoint than `version`, which the members hold.
+
+        That happens if the members were suspended while other replicas trained, and those replicas have died
+        since. `looks` says whether this rank asks the store.
+        """
+        newest = [BROKEN]
+
+        def look() -> None:
+            with suppress(FtkitError):  # A storage failure must not stop a running job.
+                newest.extend(version_of(one) for one in self._store.checkpoints() if not one.problem)
+
+        if looks and version != self._compared:
+            self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
+        # One step is not worth a resume. The members have missed only the result of a vote.
+        return bool(self._everyone(max(newest) > version and max(newest).step > version.step + 1))
+
+    def resume(self, version: Version, *, leads: bool) -> None:
+        """Claim the directory, and load its newest checkpoint unless `version` is at a later step.
+
+        Raises:
+            CheckpointError: the directory cannot be read, or its checkpoints cannot be used.
+            GroupError: the quorum has ended. This is the normal result if the directory has a checkpoint.
+        """
+        claim, rank = self._directory.claim, self._quorums.rank
+        claim.token = self._everyone(claim.propose())
+        claim.wait_until_free()
+        good = next((one for one in self._store.checkpoints() if one.manifest is not None), None)
+        if good is not None:
+            self._contents.check(good, self._store.url)
+        if leads:
+            try:
+                claim.renew()
+                claim.keep(lambda: True)  # The members may read for a long time.
+            except StorageError as error:
+                logger.error("could not write to the checkpoint_dir: %s", error)
+        has_older = good is not None and not good.problem and good.step < version.step
+        checkpoint = None if self._agree(has_older) else self._load_newest()
+        newest = checkpoint or good
+        step, at = (None, 0.0) if newest is None else (newest.step, newest.time)
+        self._saver.report(step, at, publishes=leads)
+        if newest is not None:
+            rank.resume(version_of(checkpoint) if checkpoint else rank.version)
+            self._compared = rank.version
+        with suppress(StorageError):
+            claim.check()  # Another job may have started at the same moment.
+        if self._everyone(newest is not None):
+            raise Aborted("the replicas have resumed from a checkpoint")
+
+    def _load_newest(self) -> Checkpoint | None:
+        began, rank = time.monotonic(), self._quorums.rank
+        with self._contents.collect() as live:
+            try:
+                flatten(live)
+            except UnsupportedState as error:
+                raise ConfigError(f"the training state cannot be written to a checkpoint: {error}") from None
+            found = self._store.resume(lambda checkpoint: self._read(checkpoint, live), agree=self._agree)
+            if found is None:
+                logger.info("%s has no checkpoint, so training starts from the beginning", self._store.url)
+                return None
+            checkpoint, state = found
+            is_rebuild = self._agree(self._contents.is_rebuild(state))
+            try:
+                self._contents.load(state, is_rebuild=is_rebuild)
+            except FtkitError as error:
+                raise mismatch(checkpoint, self._store.url, error.__cause__ or error) from error
+        self.loaded, self._saver.saved = checkpoint, version_of(checkpoint)
+        rank.resume(version_of(checkpoint))
+        seconds = time.monotonic() - began
+        self._quorums.progress.healed(0, rank.version)
+        self._quorums.record("resumed", bytes=checkpoint.nbytes, seconds=seconds)
+        text = "resumed at step %d from the checkpoint %s in %s (%.1f MB in %.2f s)"
+        logger.warning(
+            text, checkpoint.step, checkpoint.name, self._store.url, checkpoint.nbytes / 1e6, seconds
+        )
+        return checkpoint
+
+    def _read(self, checkpoint: Checkpoint, live: object) -> object:
+        """Read a checkpoint, into the live tensors if it has the same structure."""
+        self._contents.check(checkpoint, self._store.url)
+        rank, ranks = self._settings.group_rank, self._settings.group_world_size
+        self._quorums.rank.begin_heal()
+        try:
+            return self._store.read(checkpoint, live, rank=rank, ranks=ranks)
+        except StateMismatch as error:
+            if checkpoint.ranks != ranks:  # Only live tensors tell which slices this rank needs.
+                raise
+            logger.info("reading into new tensors, which `load_state_dict` may take: %s", error)
+            return self._store.read(checkpoint, None, rank=rank, ranks=ranks)
+
+    def _agree(self, flag: bool) -> bool:
+        """Return whether `flag` is true on any rank of this group."""
+        return bool(self._quorums.connections.agree([flag])[0])
+
+    def _everyone(self, number: int) -> int:
+        """Return the maximum of `number` over all ranks of all members."""
+        connections, failure = self._quorums.connections, None
+        try:
+            (number,) = connections.votes.highest([number], timeout_s=self._settings.quorum_timeout)
+        except GroupError as error:
+            failure = error
+        number, failed = connections.agree([number, failure is not None])
+        if failed:
+            raise failure or GroupError("another rank of this group could not reach the other replicas")
+        return number
+
+
+def has_no_state(version: Version, token: int) -> bool:
+    """Return whether no member of a quorum has trained since the job was started.
+
+    `version` is the members' newest version, and `token` is their highest token for the directory.
+    """
+    return version <= FRESH or not token

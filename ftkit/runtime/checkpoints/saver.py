@@ -1,0 +1,280 @@
+"""Write checkpoints: in the background while training continues, or at once when training has stopped."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import secrets
+import threading
+import time
+from collections.abc import Sequence
+
+from ftkit.checkpoint.share import Share
+from ftkit.checkpoint.store import checkpoint_name
+from ftkit.core.checkpoints import Schedule
+from ftkit.core.model import BROKEN, Quorum, Seat, Version
+from ftkit.errors import CheckpointError, GroupError
+from ftkit.keeper.messages import CheckpointReport
+from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
+from ftkit.runtime.checkpoints.contents import INNER, Contents, Reason
+from ftkit.runtime.checkpoints.staging import Staging
+from ftkit.runtime.connections import first_line
+from ftkit.runtime.quorums import Quorums
+
+logger = logging.getLogger(__name__)
+
+PATIENCE_S = 3.0
+"""How long a replica that has stopped training waits for a live peer that may not be writing at all."""
+_POLL_S = 0.1
+
+
+class Saver:
+    """Writes the checkpoints of one rank. No method raises an error because of storage."""
+
+    def __init__(
+        self, directory: Directory, quorums: Quorums, contents: Contents, schedule: Schedule
+    ) -> None:
+        self._directory = directory
+        self._settings = directory.settings
+        self._quorums = quorums
+        self._contents = contents
+        self._schedule = schedule
+        self.saved = BROKEN
+        """The newest version that this rank knows to be in storage."""
+        self.has_failed = False
+        """Whether this rank has made the last periodic checkpoint fail."""
+        self._attempt: Attempt | None = None
+        self._thread: threading.Thread | None = None
+        self.staged = threading.Event()
+        """An event that is set while training may change the state."""
+        self.staged.set()
+        self._unstable: set[str] = set()
+        """The tensors that the script changes within a step."""
+        self._used: set[str] = set()
+        """The names of the blocking attempts of this rank. A name must not be used twice."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a periodic checkpoint is in progress on this rank."""
+        return self._thread is not None and self._thread.is_alive()
+
+    def holders(self) -> tuple[Seat, ...]:
+        """Return the members of the last quorum that have its newest state and shard it in the same way."""
+        quorum, rank = self._quorums.quorum, self._quorums.rank
+        assert quorum is not None, "a quorum has been joined"
+        assert rank.plan is not None, "the rendezvous has made a plan"
+        has_committed, sources = rank.version.epoch == quorum.id, set(rank.plan.sources)
+        seats = [seat for seat in quorum.seats if has_committed or seat.replica_id in sources]
+        cuts = self._contents.cuts
+        return tuple(seat for seat in seats if cuts[seat.replica_id] == cuts[seats[0].replica_id])
+
+    def _prepare(self, state: object, writers: Sequence[Seat], reason: Reason, salt: str = "") -> Attempt:
+        """Divide the state among `writers`, who all compute the same name for the checkpoint."""
+        settings, quorum, version = self._settings, self._quorums.quorum, self._quorums.rank.version
+        assert quorum is not None, "a quorum has been joined"
+        key = repr(
+            (self._directory.claim.token, quorum.id, [seat[:2] for seat in writers], reason.value, salt)
+        )
+        assignment = Assignment(
+            name=checkpoint_name(version.step, hashlib.blake2b(key.encode(), digest_size=6).hexdigest()),
+            version=version,
+            quorum=quorum,
+            writers=tuple(writers),
+            info=self._contents.describe(reason),
+            is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.seats),
+        )
+        share = Share(
+            state,
+            writer=[seat.replica_id for seat in writers].index(settings.replica_id),
+            writers=len(writers),
+            rank=settings.group_rank,
+            ranks=settings.group_world_size,
+            private=[INNER],
+        )
+        return Attempt(self._directory, assignment, share)
+
+    def _is_among(self, seats: Sequence[Seat]) -> bool:
+        return any(seat.replica_id == self._settings.replica_id for seat in seats)
+
+    # -- in the background -----------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Begin the periodic checkpoint that all members have agreed on."""
+        writers = self.holders() if self._schedule.is_shared else self.holders()[:1]
+        self._schedule.begin(time.monotonic())
+        self.stop()
+        self._attempt, self.has_failed = None, False
+        if not self._is_among(writers):
+            return
+        try:
+            with self._contents.collect(with_inner=self._is_among(writers[:1])) as state:
+                attempt = self._prepare(state, writers, Reason.PERIODIC)
+                staging = Staging(attempt.share, self._contents.trained(), self._unstable)
+        except Exception as error:
+            self.has_failed = True
+            self._fail(self._quorums.rank.version, error)
+            return
+        self._attempt = attempt
+        self.staged.clear()
+        arguments = (attempt, staging, self._thread if self.is_busy else None, time.monotonic())
+        self._thread = threading.Thread(
+            target=self._run, args=arguments, name="ftkit-checkpoint", daemon=True
+        )
+        self._thread.start()
+
+    def _run(
+        self, attempt: Attempt, staging: Staging, previous: threading.Thread | None, began: float
+    ) -> None:
+        changed: set[str] = set()
+        try:
+            changed = staging.finish()
+        except Exception as error:  # The host may be out of memory.
+            attempt.error = error
+        finally:
+            self.staged.set()
+        if previous is not None:
+            previous.join()
+        if changed:
+            logger.info("%s changed within a step, so the checkpoint is taken again", min(changed))
+            self._unstable |= changed
+        if not (changed or attempt.error) and attempt.write():
+            outcome = attempt.complete(self._settings.heal_timeout)
+        else:
+            outcome = Outcome.FAILED
+            attempt.share.release()
+            attempt.discard()
+        if outcome is Outcome.LATE:
+            attempt.error = CheckpointError(
+                f"the other replicas' parts did not appear in {self._directory.store.url} within "
+                "heal_timeout. All replicas must see the same checkpoint_dir"
+            )
+        self._conclude(attempt, outcome, began)
+        if attempt is self._attempt and outcome is not Outcome.COMMITTED:
+            self.has_failed = outcome is Outcome.FAILED or attempt.commits
+            if attempt.cannot_be_shared and len(attempt.assignment.writers) > 1:
+                self._schedule.can_share, self._schedule.requested = False, True
+            elif attempt.error is None and not attempt.has_failed_elsewhere:
+                self._schedule.requested = True
+
+    def stop(self, *, has_failed: bool = False) -> None:
+        """Let the periodic checkpoint end without waiting for further shares; see `Attempt.stop`."""
+        if self._attempt is not None:
+            self._attempt.stop(has_failed=has_failed)
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait until the periodic checkpoint has ended on this rank."""
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+
+    # -- at once ---------------------------------------------------------------------------------------
+
+    def save(self, reason: Reason) -> bool:
+        """Write the current state, and return whether it is in storage. All ranks of the group call this.
+
+        The replica does not know whether its peers do the same. It first writes only its share, in the hope
+        that they do. If a writer dies, the others divide the state again. If a share does not arrive, the
+        replicas write the whole state alone, one after another, until one of them succeeds.
+        """
+        quorum, version, began = self._quorums.quorum, self._quorums.rank.version, time.monotonic()
+        assert quorum is not None, "a quorum has been joined"
+        try:
+            with self._contents.collect(with_inner=True) as state:
+                outcome = self._save(state, quorum, reason, began)
+        except GroupError:
+            raise
+        except Exception as error:
+            self._fail(version, error)
+            self._agree(Outcome.FAILED)  # The other ranks wait for this rank's next result.
+            return False
+        if outcome is Outcome.COMMITTED:
+            self.saved = version
+        return outcome is Outcome.COMMITTED
+
+    def _save(self, state: object, quorum: Quorum, reason: Reason, began: float) -> Outcome:
+        own = quorum.seat(self._settings.replica_id)
+        assert own is not None, "this replica was a member"
+        holders, turn_s, outcome = self.holders(), PATIENCE_S, Outcome.LOST
+        while outcome is Outcome.LOST:
+            writers = self._remaining(quorum, holders)
+            if own not in writers or len(writers) == 1:
+                break
+            attempt = self._prepare(state, writers, reason)
+            if attempt.assignment.name in self._used:
+                break
+            self._used.add(attempt.assignment.name)
+            outcome = self._write(attempt, PATIENCE_S, began)
+            turn_s = max(turn_s, 2 * attempt.write_s * len(writers))
+        if outcome in (Outcome.COMMITTED, Outcome.FAILED):
+            return outcome
+        queue, since = holders if own in holders else (*holders, own), time.monotonic()
+        while own in (remaining := self._remaining(quorum, queue)):
+            found = self._is_stored(reason)
+            is_next = time.monotonic() >= since + remaining.index(own) * turn_s
+            decision = self._agree(Outcome.COMMITTED if found else Outcome.LATE if is_next else Outcome.LOST)
+            if decision is Outcome.LATE:
+                attempt = self._prepare(state, [own], reason, self._random_salt())
+                return self._write(attempt, self._settings.timeout, began)
+            if decision is not Outcome.LOST:
+                return decision
+            time.sleep(_POLL_S)
+        return Outcome.LOST
+
+    def _write(self, attempt: Attempt, patience_s: float, began: float) -> Outcome:
+        if self._agree(Outcome.LOST if attempt.write() else Outcome.FAILED) is Outcome.FAILED:
+            attempt.discard()
+            self._conclude(attempt, Outcome.FAILED, began)
+            return Outcome.FAILED
+        outcome = attempt.complete(patience_s) if self._settings.group_rank == 0 else Outcome.LOST
+        if attempt.cannot_be_shared and len(attempt.assignment.writers) > 1:
+            return self._agree(Outcome.LATE)
+        if outcome is Outcome.LATE and len(attempt.assignment.writers) == 1:
+            attempt.error = CheckpointError("etcd did not confirm that this replica is still a member")
+        self._conclude(attempt, outcome, began)
+        return self._agree(outcome)
+
+    def _is_stored(self, reason: Reason) -> bool:
+        """Return whether a peer has written this rank's version, or a later one."""
+        version = self._quorums.rank.version
+        found = next((one for one in self._directory.store.checkpoints() if not one.problem), None)
+        if found is None or not self._contents.covers(found, version, reason):
+            return False
+        self.report(found.step, found.time)
+        return True
+
+    def _remaining(self, quorum: Quorum, seats: Sequence[Seat]) -> list[Seat]:
+        """Return those of `seats` that are still members. The result is equal on all ranks of the group."""
+        found = set(self._directory.membership.remaining(quorum, seats))
+        gone = self._quorums.connections.agree([seat not in found for seat in seats])
+        return [seat for seat, is_gone in zip(seats, gone, strict=True) if not is_gone]
+
+    def _agree(self, outcome: Outcome) -> Outcome:
+        """Return one outcome for all ranks of the group."""
+        order = [Outcome.LOST, Outcome.LATE, Outcome.FAILED, Outcome.COMMITTED]
+        return order[self._quorums.connections.agree([order.index(outcome)])[0]]
+
+    def _random_salt(self) -> str:
+        return str(self._quorums.connections.agree([secrets.randbits(62)])[0])
+
+    # -- reporting -------------------------------------------------------------------------------------
+
+    def _conclude(self, attempt: Attempt, outcome: Outcome, began: float) -> None:
+        assignment, seconds = attempt.assignment, time.monotonic() - began
+        if outcome is Outcome.COMMITTED:
+            self.saved = max(self.saved, assignment.version)
+            self.report(assignment.version.step, time.time(), publishes=attempt.commits)
+            self._quorums.record("checkpoint", saved=assignment.version.step, seconds=seconds)
+            text = "wrote the checkpoint %s to %s in %.2f s (%s)"
+            logger.info(text, assignment.name, self._directory.store.url, seconds, assignment.info["reason"])
+        elif attempt.error is not None:
+            self._fail(assignment.version, attempt.error)
+
+    def _fail(self, version: Version, error: Exception) -> None:
+        why = first_line(error) if isinstance(error, CheckpointError) else repr(error)
+        logger.error("could not write the checkpoint of step %d: %s", version.step, why)
+        self._schedule.retry_later(time.monotonic())
+        self._quorums.record("checkpoint_failed", why=why)
+        self._quorums.tell_keeper(CheckpointReport(error=why))
+
+    def report(self, step: int | None, at: float, *, publishes: bool = False) -> None:
+        """Tell the keeper which checkpoint is the newest; see `CheckpointReport`."""
+        self._quorums.tell_keeper(CheckpointReport(step=step, time=at, publishes=publishes))

@@ -1,0 +1,114 @@
+"""Training loops of each kind for the tests of checkpoints. They contain no code for saving or resuming.
+
+Each prints one JSON line per step and event, and its weights at the end.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import time
+
+import torch
+import torch.distributed as dist
+from trainer import run, say
+
+import ftkit
+
+SAMPLES, BATCH = 96, 12
+
+
+def build(args: argparse.Namespace) -> tuple[torch.nn.Module, torch.Tensor]:
+    torch.manual_seed(0)
+    layers = [torch.nn.Linear(8, args.width), torch.nn.Tanh(), torch.nn.Linear(args.width, 8)]
+    return torch.nn.Sequential(*layers).double(), torch.randn(SAMPLES, 8).double()
+
+
+def pace(args: argparse.Namespace, step: int) -> None:
+    """Train slowly after the step `--slow-from`, so that the test can act before the end."""
+    time.sleep(args.period_ms / 1000 * (step >= args.slow_from))
+
+
+def synchronous(args: argparse.Namespace, model: torch.nn.Module, data: torch.Tensor) -> None:
+    with ftkit.Manager() as manager:
+        manager.on_event(lambda event: say(event=event.kind, step=event.step, detail=event.detail))
+        mesh, net = None, model
+        if args.kind == "hsdp":
+            dist.init_process_group("gloo")
+            mesh = dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
+            ftkit.fully_shard(manager, model, mesh=mesh)
+        else:
+            net = ftkit.DistributedDataParallel(manager, model)
+        inner = torch.optim.AdamW(model.parameters(), lr=1e-2)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.98)
+        optimizer = ftkit.Optimizer(manager, inner, [scheduler])
+        scaler = ftkit.GradScaler(manager, "cpu", init_scale=4.0, growth_interval=7, enabled=mesh is None)
+        manager.register_state({"model": model, "optimizer": inner})
+        loader = ftkit.DataLoader(
+            manager, data, BATCH, global_batch_size=BATCH, epochs=args.epochs, mesh=mesh
+        )
+        for batches in loader:
+            optimizer.zero_grad()
+            for batch in batches:
+                scaler.scale((net(batch) - batch).square().mean() * loader.loss_scale).backward()
+            pace(args, manager.current_step())
+            scaler.step(optimizer)
+            scaler.update()
+            step = manager.current_step()
+            say(ok=optimizer.committed, step=step, n=manager.num_participants(), t=time.monotonic())
+            if optimizer.committed and step == args.save_at:
+                say(saved=manager.save_checkpoint(), step=step)
+        whole = [p.full_tensor() if mesh else p for p in model.parameters()]
+        say_done(whole, manager.current_step(), inner, scale=scaler.get_scale(), samples=loader.num_trained)
+
+
+def local(args: argparse.Namespace, model: torch.nn.Module, data: torch.Tensor) -> None:
+    """All replicas train on the same batches, so their inner optimizers are equal and a resume is exact."""
+    inner = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.98)
+    with ftkit.Manager(state={"optimizer": inner}) as manager:
+        manager.on_event(lambda event: say(event=event.kind, step=event.step, detail=event.detail))
+        manager.on_commit(lambda step: say(ok=True, step=step, n=len(manager.members()), t=time.monotonic()))
+        if args.kind == "diloco":
+            training = ftkit.DiLoCo(manager, model, inner, sync_every=2, schedulers=[scheduler])
+        else:
+            training = ftkit.LocalSGD(manager, model, inner, sync_every=2)
+        with training:
+            while training.local_step < 2 * args.epochs * SAMPLES // BATCH:
+                batch = data.split(BATCH)[training.local_step % (SAMPLES // BATCH)].float()
+                inner.zero_grad()
+                (model(batch) - batch).square().mean().backward()
+                pace(args, manager.current_step())
+                inner.step()
+        say_done(list(model.parameters()), manager.current_step(), inner)
+
+
+def say_done(
+    weights: list[torch.Tensor], step: int, optimizer: torch.optim.Optimizer, **more: object
+) -> None:
+    values = torch.cat([weight.detach().flatten()[:16] for weight in weights]).tolist()
+    say(done=True, step=step, weights=values, lr=optimizer.param_groups[0]["lr"], **more)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--kind", choices=["plain", "hsdp", "diloco", "localsgd"], default="plain")
+    parser.add_argument("--epochs", type=int, default=4, help="each has 8 steps or rounds")
+    parser.add_argument("--width", type=int, default=16)
+    parser.add_argument("--period-ms", type=float, default=0)
+    parser.add_argument("--slow-from", type=int, default=0)
+    parser.add_argument("--save-at", type=int, default=-1)
+    parser.add_argument("--until", help="unused; the cluster passes it to every trainer")
+    args = parser.parse_args()
+    logging.basicConfig(level=os.environ.get("LOG_LEVEL", "INFO"))
+    torch.set_num_threads(1)
+    model, data = build(args)
+    if args.kind in ("plain", "hsdp"):
+        synchronous(args, model, data)
+    else:
+        local(args, model.float(), data)
+
+
+if __name__ == "__main__":
+    run(main)
