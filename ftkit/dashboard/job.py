@@ -16,7 +16,7 @@ import msgspec
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
 from ftkit.errors import EtcdAuthError
-from ftkit.etcd.keys import KINDS, JobKeys, Stats
+from ftkit.etcd.keys import KINDS, JobKeys, NewestCheckpoint, Stats
 
 if TYPE_CHECKING:
     from ftkit.etcd.client import Etcd
@@ -43,6 +43,7 @@ class Job:
     abort: Abort | None = None
     finished: Finished | None = None
     spent: Totals | None = None
+    checkpoint: NewestCheckpoint | None = None
     broken: list[str] = field(default_factory=list)
     """Keys that could not be read, each with the reason."""
     others: list[str] = field(default_factory=list)
