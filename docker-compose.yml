@@ -80,6 +80,8 @@ x-ftkit: &ftkit
     FTKIT_CHECKPOINT_INTERVAL: ${FTKIT_CHECKPOINT_INTERVAL:-}
     FTKIT_CHECKPOINT_KEEP: ${FTKIT_CHECKPOINT_KEEP:-}
     FTKIT_DRAIN_STRAGGLERS: ${FTKIT_DRAIN_STRAGGLERS:-}
+    FTKIT_LOG_FORMAT: ${FTKIT_LOG_FORMAT:-}
+    FTKIT_OTEL: ${FTKIT_OTEL:-}
     FTKIT_KEEPER_LOG: ${FTKIT_KEEPER_LOG:-}
     FTKIT_STATS_INTERVAL: ${FTKIT_STATS_INTERVAL:-}
     FTKIT_DEBUG: ${FTKIT_DEBUG:-}
@@ -173,10 +175,18 @@ services:
   dashboard:
     <<: *ftkit
     entrypoint: [ftkit]
-    command: [dashboard, "--listen=0.0.0.0:8275"]
+    command: [dashboard, "--listen=0.0.0.0:8275", --allow-host=dashboard]
     ports: ["127.0.0.1:8275:8275"]
     restart: unless-stopped
     depends_on: *etcd-is-healthy
+
+  # `docker compose --profile monitoring up` adds Prometheus with ftkit's alert rules, at http://127.0.0.1:9090.
+  prometheus:
+    image: quay.io/prometheus/prometheus:v3.5.0
+    profiles: [monitoring]
+    ports: ["127.0.0.1:9090:9090"]
+    restart: unless-stopped
+    volumes: ["./examples/deploy/monitoring:/etc/prometheus:ro,z"]
 
   # `up` does not start this service. Use: docker compose run --rm ftkit <command>
   ftkit:

@@ -34,6 +34,7 @@ from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.hooks import Hook
 from ftkit.runtime.objects import Stateful, check_objects
+from ftkit.runtime.reporting import choose_log_format
 from ftkit.runtime.sections import section
 from ftkit.runtime.state import Load, Save
 from ftkit.runtime.telemetry import TimelineEvent
@@ -90,6 +91,7 @@ class Manager(DeprecatedManagerNames):
 
         The manager joins the job later, at the first step.
         """
+        choose_log_format(settings)
         install_exit_code()
         least = min_replicas if min_replicas is not None else min_replica_size
         chosen = transport if isinstance(transport, str) else None

@@ -86,7 +86,8 @@ def test_a_service_uses_only_valid_compose_keys(name):
         assert how == {"condition": "service_healthy"}
         assert "healthcheck" in SERVICES[other]
     for volume in service.get("volumes", []):
-        assert volume.partition(":")[0] in COMPOSE["volumes"]
+        source = volume.partition(":")[0]
+        assert (ROOT / source).is_dir() if source.startswith("./") else source in COMPOSE["volumes"]
 
 
 @pytest.mark.parametrize("name", ETCDS)
@@ -153,7 +154,16 @@ def test_the_dashboard_is_published_on_localhost_only():
     parser, _ = cli.build_parser("dashboard")
     port = parse_listen(parser.parse_args(service["command"]).listen)[1]
     assert service["ports"] == [f"127.0.0.1:{port}:{port}"]
-    assert not any(s.get("ports") for name, s in SERVICES.items() if name != "dashboard")
+    assert not any(s.get("ports") for name, s in SERVICES.items() if name not in ("dashboard", "prometheus"))
+
+
+def test_prometheus_is_optional_and_scrapes_the_dashboard_under_an_allowed_name():
+    service = SERVICES["prometheus"]
+    assert (service["profiles"], service["ports"]) == (["monitoring"], ["127.0.0.1:9090:9090"])
+    file = ROOT / service["volumes"][0].partition(":")[0] / "prometheus.yml"
+    (target,) = yaml.safe_load(file.read_text())["scrape_configs"][0]["static_configs"][0]["targets"]
+    flags = cli.build_parser("dashboard")[0].parse_args(SERVICES["dashboard"]["command"])
+    assert target == f"{flags.allow_host[0]}:{parse_listen(flags.listen)[1]}" == "dashboard:8275"
 
 
 def test_the_image_is_built_from_files_in_the_build_context():

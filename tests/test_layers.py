@@ -23,6 +23,7 @@ LAYERS = {
     "transport.durations": 0,
     "ftkit.config": 1,
     "transport": 2,
+    "ftkit.telemetry": 2,
     "ftkit.checkpoint": 3,
     "ftkit.groups": 3,
     "ftkit.etcd": 3,

@@ -16,8 +16,10 @@ from functools import partial
 from types import ModuleType
 
 from ftkit.config import debugging
+from ftkit.config.settings import given
 from ftkit.config.values import without_secrets
 from ftkit.errors import ConfigError, EtcdError, FtkitError
+from ftkit.telemetry.logs import Origin, json_origin, plain, use_json
 
 OVERVIEW = """\
 Fault tolerant PyTorch training over etcd.
@@ -52,6 +54,8 @@ COMMANDS = {
     "bench": "measure recovery and overhead",
 }
 """The subcommands. Each is a module with `add_arguments(parser)`, `run(args)` and optionally `EXAMPLES`."""
+_LAUNCHERS = ("launch", "run")
+"""The commands whose output is a log, so that it follows the setting `log_format`."""
 
 
 def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleType | None]:
@@ -103,7 +107,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if debug:
             raise
         hint = " (run `ftkit doctor` to diagnose)" if isinstance(error, EtcdError) else ""
-        print(f"ftkit: {error}{hint}", file=sys.stderr)
+        _report(f"{error}{hint}")
         return 2 if isinstance(error, ConfigError) else 1
     except KeyboardInterrupt:
         return 130
@@ -115,8 +119,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         if debug or error.filename is None:
             raise
         # For example, an unwritable folder.
-        print(f"ftkit: {error.filename}: {error.strerror}", file=sys.stderr)
+        _report(f"{error.filename}: {error.strerror}")
         return 2
+
+
+def _report(error: str) -> None:
+    """Print the error that ends the command."""
+    origin, text = json_origin(), "\n".join(map(plain, error.split("\n")))
+    sys.stderr.write((f"ftkit: {text}" if origin is None else origin.line(error, "ERROR")) + "\n")
 
 
 def _run(words: list[str], debug: bool) -> int:
@@ -137,6 +147,8 @@ def _run(words: list[str], debug: bool) -> int:
     if command is None:
         parser.print_help()
         return 2 if words else 0
+    if args.command in _LAUNCHERS and given("log_format", vars(args)) == "json":
+        use_json(Origin("launch", given("job", vars(args))), stdout=True)
     if debug:
         import logging
 

@@ -17,9 +17,9 @@ from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
 from ftkit.cli.control import add_replica, new_request, not_live, until
 from ftkit.config import argument
 from ftkit.config.values import seconds
-from ftkit.dashboard.text import plain
 from ftkit.errors import EtcdError, FtkitError
 from ftkit.etcd.keys import JobKeys, encode
+from ftkit.telemetry.logs import plain
 
 if TYPE_CHECKING:
     from ftkit.etcd.client import Etcd

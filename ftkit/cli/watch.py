@@ -21,9 +21,10 @@ import msgspec
 from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
 from ftkit.config import argument
 from ftkit.config.values import read_duration
-from ftkit.dashboard.text import clock, plain
+from ftkit.dashboard.text import clock
 from ftkit.dashboard.timeline import Moment, Timeline
 from ftkit.errors import ConfigError
+from ftkit.telemetry.logs import plain
 
 if TYPE_CHECKING:
     from ftkit.etcd.client import KV

@@ -58,5 +58,7 @@ class SettingArguments(TypedDict, total=False):
     """A number of seconds, or a duration such as "10m"."""
     checkpoint_keep: int | None
     drain_stragglers: bool | None
+    log_format: str | None
+    otel: bool | None
     keeper_log: str | None
     stats_interval: float | None

@@ -266,6 +266,17 @@ class Settings(DeprecatedSettingsNames):
         False,
         shown="false",
     )
+    log_format: str = _setting(
+        "`text`, or `json` for one JSON object per line from launchers, trainers and keepers",
+        values.one_of("text", "json"),
+        "text",
+    )
+    otel: bool = _setting(
+        "export events as OpenTelemetry log records, as the standard `OTEL_*` variables specify",
+        values.read_bool,
+        False,
+        shown="false",
+    )
     keeper_log: str = _setting("lowest log level of the keeper", values.one_of(*values.LEVELS), "WARNING")
     stats_interval: float = _setting(
         "time between two publications of a member's stats; longer in jobs of more than 5 replica groups",
@@ -444,6 +455,22 @@ def is_set(name: str) -> bool:
     """Return whether an environment variable gives a value for a setting."""
     field = next(field for field in FIELDS if field.name == name)
     return _lookup(field, {}, cleaned(os.environ))[0] is not None
+
+
+def given(name: str, arguments: Mapping[str, object]) -> str | None:
+    """Return a setting as text without validating any setting. Return None if it is invalid or not set."""
+    field = next(field for field in FIELDS if field.name == name)
+    raw = _lookup(field, arguments, cleaned(os.environ))[0]
+    try:
+        value = field.default if raw is None else field.read(raw)
+    except ValueError:
+        return None
+    return None if value is None else values.write(value)
+
+
+def otel_variable(name: str, default: str) -> str:
+    """Return the value of OpenTelemetry's variable `OTEL_<name>`."""
+    return os.environ.get(f"OTEL_{name}", "").strip() or default
 
 
 def launch_news() -> tuple[str, str]:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from ftkit.core.goodput import describe
 from ftkit.dashboard.report import Member, Report, Summary, remark
+from ftkit.telemetry.logs import plain
 
 TEXT = 400
 """The maximum number of characters displayed per string. Some messages list thousands of members."""
@@ -31,11 +32,6 @@ def clock(when: float | None, now: float) -> str:
         return time.strftime("%m-%d %H:%M:%S" if now - when > 43200 else "%H:%M:%S", time.localtime(when))
     except (OverflowError, OSError, ValueError):
         return "?       "
-
-
-def plain(text: str) -> str:
-    """Escape line breaks and terminal control characters, so that a user's text is shown as it is."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in text)
 
 
 def clip(text: str) -> str:

@@ -23,6 +23,7 @@ from ftkit.etcd.embedded import Embedded
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.keeper import Keeper
 from ftkit.keeper.messages import StartReply, StartRequest
+from ftkit.telemetry.logs import Origin, PlainFormatter, use_json
 
 logger = logging.getLogger(__name__)
 
@@ -33,10 +34,7 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=StartRequest)
-    logging.basicConfig(
-        level=request.settings.keeper_log,
-        format=f"%(asctime)s keeper of {request.settings.replica_id}: %(levelname)s: %(message)s",
-    )
+    origin = _start_logging(request.settings)
     with contextlib.ExitStack() as stack:
         try:
             settings = stack.enter_context(_reachable(request.settings))
@@ -45,9 +43,21 @@ def main() -> int:
         except FtkitError as error:
             _answer(StartReply(error=str(error), kind=type(error).__name__))
             return 1
+        origin.position = keeper.position
         _answer(StartReply(port=keeper.port))
         keeper.run()
         return 0
+
+
+def _start_logging(settings: Settings) -> Origin:
+    """Log to standard error in the format that the settings ask for."""
+    name, handler = settings.replica_id.replace("%", "%%"), logging.StreamHandler()
+    handler.setFormatter(PlainFormatter(f"%(asctime)s keeper of {name}: %(levelname)s: %(message)s"))
+    logging.basicConfig(level=settings.keeper_log, handlers=[handler])
+    origin = Origin("keeper", settings.job, settings.replica_id)
+    if settings.log_format == "json":
+        use_json(origin, stdout=False)
+    return origin
 
 
 @contextlib.contextmanager

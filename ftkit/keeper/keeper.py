@@ -184,6 +184,11 @@ class Keeper:
             raise self._crash
         self._close()
 
+    def position(self) -> tuple[int | None, int | None]:
+        """Return the quorum id and number of the group's last step, for logs. Any thread may call this."""
+        progress = self._read_progress(0)
+        return (None, None) if progress is None else progress.version
+
     def _soon(self, callback: Any, *arguments: Any) -> None:
         """Schedule a callback on the event loop from another thread."""
         self._loop.call_soon_threadsafe(callback, *arguments)

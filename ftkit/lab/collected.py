@@ -21,6 +21,7 @@ from pathlib import Path
 
 from ftkit.errors import ConfigError
 from ftkit.lab.journal import HARM, TOLD, TORN, UNREADABLE, Line, Reader
+from ftkit.telemetry.logs import parse_line
 
 _OBJECT = re.compile(rb'\{\s*"')
 _COLOUR = re.compile(rb"\x1b\[[0-9;]*[A-Za-z]")
@@ -117,6 +118,8 @@ def _journal_part(text: bytes) -> bytes:
             return b""
     text = _COLOUR.sub(b"", text)
     start = _OBJECT.search(text)
+    if start and (logged := parse_line(text[start.start() :].decode(errors="replace"))):
+        return _journal_part(str(logged["message"]).encode(errors="replace"))  # FTKIT_LOG_FORMAT=json
     return text[start.start() :].strip() if start and _TYPE.search(text) else b""
 
 

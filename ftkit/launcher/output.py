@@ -9,6 +9,9 @@ import time
 from pathlib import Path
 from typing import IO
 
+from ftkit.launcher.json_lines import OWN_LABEL, as_json
+from ftkit.telemetry.logs import json_origin, plain
+
 _COLOURS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 _LONGEST_LINE = 64 * 1024
 """The length at which a line is split, so that output without newlines cannot exhaust memory."""
@@ -31,9 +34,14 @@ class Console:
         head = f"[{label}]"
         if self._colour:
             head = f"\x1b[{_COLOURS[index % len(_COLOURS)]}m{head}\x1b[0m"
+        if (origin := json_origin()) is not None:
+            text = as_json(origin, label, text)
+        else:  # A rank's output may have colours, but the launcher's messages quote users' texts.
+            text = "\n".join(map(plain, text.split("\n"))) if label == OWN_LABEL else text
+            text = f"{head}{' ' * max(0, self._width - len(label))} {text}"
         # A write error, as in `ftkit launch … | head`, must not stop training.
         with self._lock, contextlib.suppress(OSError, ValueError):
-            self._out.write(f"{head}{' ' * max(0, self._width - len(label))} {text}\n")
+            self._out.write(f"{text}\n")
             self._out.flush()
 
 
@@ -47,6 +55,8 @@ def pass_on(output: IO[str], console: Console, label: str, index: int, log: Path
     def keep(text: str) -> None:
         nonlocal reported
         if log is not None:
+            if (origin := json_origin()) is not None:
+                text = as_json(origin, label, text.removesuffix("\n")) + "\n"
             try:
                 with log.open("a", encoding="utf-8") as file:
                     file.write(text)

@@ -30,6 +30,7 @@ from ftkit.groups.direct import DirectWork, is_small
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.recut import Part, RecutWork, Shares
 from ftkit.runtime.digest import WRAP
+from ftkit.telemetry.logs import plain
 from transport.state.boxes import Box
 from transport.threadpool import Task, ThreadPool
 
@@ -363,4 +364,4 @@ def first_line(error: BaseException) -> str:
     if not lines:
         return type(error).__name__
     text = _SOURCE.sub("", lines[0]).partition(" This is typically caused by")[0]
-    return text.strip()[:300] or type(error).__name__
+    return plain(text.strip()[:300]) or type(error).__name__

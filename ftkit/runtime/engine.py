@@ -46,6 +46,7 @@ from ftkit.runtime.objects import Stateful, StateObjects
 from ftkit.runtime.optimizer_state import parameters_of, prepare_optimizer_state
 from ftkit.runtime.peers import Peers
 from ftkit.runtime.quorums import Quorums
+from ftkit.runtime.reporting import start_reporting
 from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state import StateRegistry, reshard
 from ftkit.runtime.step import TrainingStep
@@ -153,6 +154,7 @@ class Engine:
     ) -> None:
         """Create the components in the order of their dependencies."""
         settings = self.settings
+        start_reporting(settings, self.timeline, partial(_position, weakref.ref(self)), opened)
         self.mailbox = Mailbox()
         address = Address(settings.bind, settings.advertise)
         settings.address_rule.find(address)  # It raises ConfigError if this host has no such address.
@@ -710,6 +712,14 @@ def refuse_step_in_backward(*_: object) -> None:
     """Raise an error if an optimizer steps within a backward pass; usable as a step pre-hook."""
     if torch._C._current_graph_task_id() != -1:
         raise ConfigError(_IN_BACKWARD)
+
+
+def _position(reference: weakref.ref[Engine]) -> tuple[int | None, int | None]:
+    """Return an engine's quorum id and step, for logs."""
+    engine = reference()
+    if engine is None or not hasattr(engine, "step"):
+        return None, None
+    return engine.quorum_id, engine.current_step()
 
 
 def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None:

@@ -1,0 +1,42 @@
+"""Apply a trainer's settings for monitoring: JSON logs, and the export of events through OpenTelemetry."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+
+from ftkit.config import Settings, launch_news
+from ftkit.config.settings import given
+from ftkit.runtime.telemetry import Timeline
+from ftkit.telemetry.logs import Origin, use_json
+from ftkit.telemetry.otel import EventExporter
+
+
+def choose_log_format(arguments: Mapping[str, object]) -> None:
+    """Switch to JSON logs before the settings are validated, so that errors in the settings are JSON too."""
+    if given("log_format", arguments) == "json":
+        _use_json(Origin("trainer", given("job", arguments), given("replica_id", arguments)))
+
+
+def start_reporting(
+    settings: Settings,
+    timeline: Timeline,
+    position: Callable[[], tuple[int | None, int | None]],
+    opened: ExitStack,
+) -> None:
+    """Start what the settings ask for. `position` returns the quorum id and the step."""
+    if settings.log_format == "json":
+        _use_json(Origin("trainer", settings.job, settings.replica_id, settings.group_rank, position))
+    if settings.otel:
+        exporter = EventExporter(settings)
+        opened.callback(exporter.close)
+        timeline.subscribers.append(lambda e: exporter.export(e.kind, e.epoch, e.step, e.detail))
+
+
+def _use_json(origin: Origin) -> None:
+    # Under a launcher, standard output is a log. Elsewhere it may be data that another program reads.
+    use_json(origin, stdout=bool(launch_news()[0]))
+    logger = logging.getLogger("ftkit")
+    if not logging.root.handlers and logger.getEffectiveLevel() == logging.WARNING and not logger.level:
+        logger.setLevel(logging.INFO)  # The script has not configured logging.

@@ -1,0 +1,1 @@
+"""Write logs as JSON, and export events through OpenTelemetry."""
