@@ -32,6 +32,7 @@ docs/gpus
 docs/local-training
 docs/transport
 docs/operations
+docs/monitoring
 docs/preemptible
 docs/chaos
 docs/upgrading

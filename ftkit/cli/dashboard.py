@@ -35,6 +35,7 @@ examples:
   ftkit dashboard --listen 0.0.0.0:8275 --allow-host trainer-0.example.org
   ftkit dashboard --json                       print the address as JSON
   curl -s http://127.0.0.1:8275/state.json     what the page shows, as JSON
+  curl -s http://127.0.0.1:8275/metrics        the metrics for Prometheus; /healthz is for probes
 """
 
 

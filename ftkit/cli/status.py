@@ -30,7 +30,7 @@ EXAMPLES = """\
 examples:
   ftkit status --job llm-7
   ftkit status --watch                 refresh every 2 s, until Ctrl-C
-  ftkit status --json | jq .state      training, forming, waiting or empty
+  ftkit status --json | jq .state      training, stalled, forming, waiting or empty
 """
 
 

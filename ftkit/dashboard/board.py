@@ -15,14 +15,16 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ftkit.core.model import Policy, Quorum
+from ftkit.dashboard.health import TRAINING, FormerMembers, Pace, expected_replicas, is_lost, judge
 from ftkit.dashboard.job import decode, parse
-from ftkit.dashboard.report import Dater, Member, Summary, remark, report
+from ftkit.dashboard.report import Dater, Member, Report, Summary, remark, report
 from ftkit.dashboard.text import clip, state_label
 from ftkit.dashboard.timeline import NUM_SPANS, Moment, Span, Timeline
 from ftkit.etcd.keys import JobKeys
 
 if TYPE_CHECKING:
     from ftkit.etcd.client import KV
+    from ftkit.etcd.space import Space
     from ftkit.etcd.watch import WatchEvent
 
 NUM_MEMBERS = 200
@@ -37,11 +39,23 @@ class Row(Member, frozen=True, kw_only=True):
 
     rates: tuple[float, ...]
     """The member's recently reported steps per second."""
+    lost: bool
+    """Whether the replica has failed and has not returned. A replica that left gracefully is not lost."""
 
 
 class Snapshot(Summary, frozen=True, kw_only=True):
     """Everything that a dashboard displays. Times are Unix timestamps."""
 
+    health: str
+    """One of `ftkit.dashboard.health.HEALTHS`."""
+    problem: str
+    """Why the job is not healthy."""
+    num_training: int
+    expected_replicas: int
+    num_lost: int
+    num_stragglers: int
+    progress_time: float | None
+    """The time at which the dashboard last saw the job's step advance, or first saw its step."""
     counts: dict[str, int]
     """The number of members in each state."""
     rows: tuple[Row, ...]
@@ -53,6 +67,9 @@ class Snapshot(Summary, frozen=True, kw_only=True):
     moments: tuple[Moment, ...]
     """The recent events, oldest first."""
     etcd_error: str = ""
+    etcd_bytes: int | None = None
+    etcd_quota_bytes: int | None = None
+    warnings: tuple[str, ...] = ()
 
 
 class Board:
@@ -74,6 +91,7 @@ class Board:
         """
         self._policy = policy
         self._dater = Dater()
+        self._former, self._pace = FormerMembers(), Pace()
         self._moments: deque[Moment] = deque(maxlen=NUM_MOMENTS)
         self._rates: deque[tuple[float, float]] = deque(maxlen=NUM_RATES)
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
@@ -112,45 +130,72 @@ class Board:
         first = max(1, last + 1, quorum.id - NUM_SPANS + 1)
         return self._keys.timeline_of(first), self._keys.timeline_of(quorum.id + 1)
 
-    def snapshot(self, now: float, wall: float, etcd_error: str = "") -> Snapshot:
+    def snapshot(self, now: float, wall: float, etcd_error: str = "", space: Space | None = None) -> Snapshot:
         """Return the data to display. `now` is monotonic time, and `wall` is a Unix timestamp."""
         job = parse(self._name, self.timeline.known)
         status = report(job, self._policy, now=now, wall=wall, dater=self._dater)
-        self._sample(status.members, wall)
-        rows = [self._row(member) for member in status.members]
-        shown = rows if len(rows) <= NUM_MEMBERS else sorted(rows, key=lambda r: r.state == "in epoch")
+        self._pace.update(status)
+        self._sample(status, wall)
+        spans = tuple(self.timeline.spans)
+        members = self._former.update(job, status, spans)
+        num_training = sum(m.rank is not None and m.state in TRAINING for m in members)
+        num_lost = sum(map(is_lost, members))
+        expected = expected_replicas(job, spans, num_training, num_lost)
+        health, problem = judge(
+            status,
+            finished=job.finished is not None,
+            idle_s=self._pace.idle_s,
+            num_training=num_training,
+            expected=expected,
+        )
+        shown = members if len(members) <= NUM_MEMBERS else sorted(members, key=is_unremarkable)
         return Snapshot(
             **{name: _short(getattr(status, name)) for name in Summary.__struct_fields__},
-            counts=dict(Counter(row.state for row in rows)),
-            rows=tuple(shown[:NUM_MEMBERS]),
-            num_hidden=max(0, len(rows) - NUM_MEMBERS),
+            health=health,
+            problem=clip(problem),
+            num_training=num_training,
+            expected_replicas=expected,
+            num_lost=num_lost,
+            num_stragglers=sum(member.straggler is not None for member in members),
+            progress_time=self._pace.moved_at,
+            counts=dict(Counter(member.state for member in members)),
+            rows=tuple(map(self._row, shown[:NUM_MEMBERS])),
+            num_hidden=max(0, len(members) - NUM_MEMBERS),
             rates=tuple(self._rates),
-            spans=tuple(self.timeline.spans),
+            spans=spans,
             moments=tuple(self._moments),
             etcd_error=clip(etcd_error),
+            etcd_bytes=None if space is None else space.size,
+            etcd_quota_bytes=None if space is None else space.quota,
+            warnings=(*status.warnings, *([space.warning] if space is not None and space.is_low else [])),
         )
 
     def _tell(self, moments: Sequence[Moment], wall: float) -> None:
         for moment in moments:
             self._moments.append(msgspec.structs.replace(moment.stamped(wall), text=clip(moment.text)))
 
-    def _sample(self, members: Sequence[Member], wall: float) -> None:
+    def _sample(self, status: Report, wall: float) -> None:
         """Record the steps per second of each member, and of the job as a whole."""
+        members = status.members
         before, empty = self._member_rates, deque[tuple[float, float]](maxlen=NUM_MEMBER_RATES)
         self._member_rates = {m.replica_id: before.get(m.replica_id, empty.copy()) for m in members}
         for member in members:
             rates = self._member_rates[member.replica_id]
             if member.time is not None and (not rates or rates[-1][0] != member.time):
                 rates.append((member.time, round(member.steps_per_s or 0.0, 3)))
-        inside = [m.steps_per_s for m in members if m.rank is not None and m.steps_per_s is not None]
-        if inside and (not self._rates or wall >= self._rates[-1][0] + 1.0):
-            self._rates.append((round(wall, 1), round(max(inside), 3)))
+        if status.steps_per_s is not None and (not self._rates or wall >= self._rates[-1][0] + 1.0):
+            self._rates.append((round(wall, 1), round(status.steps_per_s, 3)))
 
     def _row(self, member: Member) -> Row:
         known: dict[str, Any] = msgspec.structs.asdict(member)
-        known |= {"behind": "", "heals_from": (), "note": remark(member)}
+        known |= {"behind": "", "heals_from": (), "note": remark(member), "lost": is_lost(member)}
         rates = self._member_rates.get(member.replica_id, ()) if member.live else ()
         return Row(**{name: _short(value) for name, value in known.items()}, rates=tuple(r for _, r in rates))
+
+
+def is_unremarkable(member: Member) -> bool:
+    """Return whether a member may be left out of a list that is too long. Use this as a sort key."""
+    return member.state == "in epoch" and member.straggler is None
 
 
 def _short(value: Any) -> Any:

@@ -15,6 +15,7 @@ from ftkit.core.model import Policy
 from ftkit.dashboard.board import Board, Snapshot
 from ftkit.errors import EtcdError, FtkitError
 from ftkit.etcd.client import KV, Etcd
+from ftkit.etcd.space import CHECK_S, Space, read_space
 from ftkit.etcd.watch import Watch, WatchEvent
 
 logger = logging.getLogger(__name__)
@@ -46,6 +47,9 @@ class Feed:
         """The time at which the watch started failing, and its latest error."""
         self._latest: Snapshot | None = None
         self._stale_at = 0.0
+        self._space: Space | None = None
+        self._closed = threading.Event()
+        threading.Thread(target=self._measure_etcd, name="dashboard space", daemon=True).start()
         self._watch = Watch(etcd, *self._board.range, self._list, self._change, self._answered, self._failed)
 
     def __enter__(self) -> Feed:
@@ -57,6 +61,7 @@ class Feed:
         This method does not wait for the watching thread to end. During an etcd outage, that would take
         seconds.
         """
+        self._closed.set()
         self._watch.close(wait=False)
 
     def snapshot(self) -> Snapshot | None:
@@ -70,11 +75,17 @@ class Feed:
                 raise FtkitError("the dashboard failed; this is an error in ftkit") from error
             if now >= self._stale_at:
                 trouble = str(error) if now >= since + TROUBLE_S else ""
-                self._latest = self._board.snapshot(now, time.time(), trouble)
+                self._latest = self._board.snapshot(now, time.time(), trouble, self._space)
                 # Snapshots of a job with thousands of members are slow. Spend at most a tenth of a core on
                 # them.
                 self._stale_at = now + max(REST_S, 10 * (time.monotonic() - now))
             return self._latest
+
+    def _measure_etcd(self) -> None:
+        """Read the size of etcd's database now and then. This is slow while etcd is down."""
+        while not self._closed.is_set():
+            self._space = read_space(self._etcd) or self._space
+            self._closed.wait(CHECK_S)
 
     # -- the watch's thread ------------------------------------------------------------------------
 

@@ -105,6 +105,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The last known committed step, or the last round in local training."""
     step_time: float | None
     """The Unix time at which `step` was reported."""
+    steps_per_s: float | None = None
+    """The job's step rate, which is 0 while the job does not train."""
     local: bool
     """Whether the job uses local training (DiLoCo or LocalSGD), in which case `step` counts rounds."""
     departed: tuple[str, ...]
@@ -177,6 +179,8 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
     version, reported_at = _newest(job)
     step = None if version is None else version.step
     members = _members(job, view, policy, step)
+    rate = _rate(state, members)
+    members = tuple(m if m.steps_per_s is None else _with_rate(m, rate) for m in members)
     quorum = job.quorum
     epoch_time = None if quorum is None else quorum.time or None
     return Report(
@@ -191,6 +195,7 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
         min_replicas=policy.min_replicas,
         step=step,
         step_time=reported_at or None,
+        steps_per_s=rate,
         local=any(member.inner_steps for member in members),
         members=members,
         departed=tuple(
@@ -201,6 +206,21 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
         broken=tuple(job.broken),
         goodput=_goodput(job, state, wall),
     )
+
+
+def _rate(state: str, members: tuple[Member, ...]) -> float | None:
+    """Return the job's step rate, or None if it is not known yet.
+
+    All members step together, but they measure over different periods. The first member reports most often.
+    """
+    if state != "training":
+        return 0.0
+    return next((m.steps_per_s for m in members if m.step is not None and m.steps_per_s is not None), None)
+
+
+def _with_rate(member: Member, rate: float | None) -> Member:
+    """Give a member the job's step rate if the member takes part in the steps, and otherwise 0."""
+    return msgspec.structs.replace(member, steps_per_s=0.0 if member.step is None else rate)
 
 
 def _goodput(job: Job, state: str, wall: float) -> Goodput | None:

@@ -1,8 +1,8 @@
 """Serve the dashboard's page and data over HTTP.
 
 `/` is the page, `/state.json` is the job's current state, which the page polls every second, and `/events`
-streams the same state. The server answers only GET and HEAD, handles one request per connection and keeps no
-client state.
+streams the same state. `/metrics` is for Prometheus, and `/healthz` is for probes. The server answers only
+GET and HEAD, handles one request per connection and keeps no client state.
 
 The page's script inserts data only as text, never as markup. A Content Security Policy enforces this, blocks
 all other scripts, and restricts requests to the dashboard itself.
@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 REQUEST_S = 5.0
 """The seconds after which a client that sends nothing, or does not read the response, is disconnected."""
 MAX_THREADS = 100
+_NOT_READ = "the job has not been read from etcd yet"
 _PAGE = {
     "/": ("page.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
@@ -118,13 +119,19 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self._send_state()
         elif path == "/events":
             self._send_events()
+        elif path == "/metrics":
+            self._send_metrics()
+        elif path == "/healthz":
+            self._send_health()
         else:
-            self.send_error(HTTPStatus.NOT_FOUND, "the routes are /, /state.json and /events")
+            self.send_error(
+                HTTPStatus.NOT_FOUND, "the routes are /, /state.json, /events, /metrics and /healthz"
+            )
 
     do_HEAD = do_GET  # noqa: N815
 
-    def _send(self, body: bytes, kind: str) -> None:
-        self.send_response(HTTPStatus.OK)
+    def _send(self, body: bytes, kind: str, status: HTTPStatus = HTTPStatus.OK) -> None:
+        self.send_response(status)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -138,9 +145,33 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def _send_state(self) -> None:
         state = self._state()
         if state is None:
-            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, "the job has not been read from etcd yet")
+            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_READ)
         else:
             self._send(state, "application/json")
+
+    def _send_metrics(self) -> None:
+        try:
+            from ftkit.dashboard.metrics import exposition
+        except ImportError:
+            text = "/metrics needs prometheus-client: pip install ftkit[dashboard]"
+            self.send_error(HTTPStatus.NOT_IMPLEMENTED, text)
+            return
+        if (snapshot := self.server.feed.snapshot()) is None:
+            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_READ)
+        else:
+            self._send(*exposition(snapshot, self.headers.get("Accept", "")))
+
+    def _send_health(self) -> None:
+        """Answer with 200 if the dashboard can read etcd. The job's health does not affect the status."""
+        snapshot = self.server.feed.snapshot()
+        error = _NOT_READ if snapshot is None else snapshot.etcd_error
+        job = (
+            {}
+            if snapshot is None
+            else {"job": snapshot.job, "health": snapshot.health, "problem": snapshot.problem}
+        )
+        status = HTTPStatus.SERVICE_UNAVAILABLE if error else HTTPStatus.OK
+        self._send(msgspec.json.encode({"etcd_error": error, **job}), "application/json", status)
 
     def _send_events(self) -> None:
         """Send the state once a second as server-sent events, until the client or the server closes."""

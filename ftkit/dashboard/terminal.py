@@ -16,11 +16,12 @@ from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.text import clock, columns, headline, state_label
 
 _STATES = {
-    "training": "bold green",
-    "stalled": "bold yellow",
-    "forming": "bold blue",
+    "healthy": "bold green",
+    "finished": "bold blue",
+    "degraded": "bold yellow",
+    "stalled": "bold red",
+    "stopped": "bold red",
     "waiting": "bold yellow",
-    "empty": "bold red",
     "in epoch": "green",
     "healing": "blue",
     "starting": "dim",
@@ -48,12 +49,14 @@ def follow(feed: Feed) -> NoReturn:
 def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
     """Render one frame of the view that fits into `height` lines."""
     head = Text(headline(snapshot, wall))
-    head.highlight_words([f": {snapshot.state}"], _STATES[snapshot.state])
+    head.highlight_words(
+        [f": {snapshot.state}"], _STATES["waiting" if snapshot.etcd_error else snapshot.health]
+    )
     parts: list[RenderableType] = [head]
     if snapshot.etcd_error:
         parts.append(Text(f"etcd: {snapshot.etcd_error}", style="bold red"))
-    if snapshot.reason:
-        parts.append(Text(snapshot.reason, style="yellow"))
+    if snapshot.problem:
+        parts.append(Text(snapshot.problem, style="yellow"))
     rates = [rate for _, rate in snapshot.rates]
     if rates:
         parts.append(Text.assemble("steps/s ", (sparkline(rates[-60:]), "blue"), f" {rates[-1]:.2f}"))
@@ -65,6 +68,7 @@ def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
     )
     parts.append(Text())
     notes = [
+        *snapshot.warnings,
         *(f"request: {r}" for r in snapshot.requests),
         *(f"cannot be read: {b}" for b in snapshot.broken),
     ]

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from ftkit.core.model import Abort, Departed, JobConfig, Policy, Quorum, Record, Seat, Ticket, Version
 from ftkit.dashboard import board as module
 from ftkit.dashboard.board import Board, Snapshot
+from ftkit.dashboard.health import NUM_FORMER
 from ftkit.dashboard.text import clip
 from ftkit.etcd.keys import Stats
 
@@ -184,7 +185,7 @@ def test_a_job_of_any_size_fits() -> None:
     for name in names:
         values[f"departed/x{name}"] = Departed(replica_id=f"x{name}", incarnation="i", how="y" * 5000)
     shown = Scene().list(values)
-    assert (len(shown.rows), shown.num_hidden) == (module.NUM_MEMBERS, 3000 - module.NUM_MEMBERS)
+    assert (len(shown.rows), shown.num_hidden) == (module.NUM_MEMBERS, 3000 + NUM_FORMER - module.NUM_MEMBERS)
     assert shown.rows[0].state == "suspect"
     assert shown.departed[-1] == f"and {3000 - module.NUM_LISTED} more"
     assert len(msgspec.json.encode(shown)) < 500_000

@@ -27,13 +27,13 @@ def test_the_view_shows_members_reason_and_events() -> None:
     scene.list({**running("t0", "t1"), "members/[bold]t9": record("[bold]t9")}, history=(past(6, "t0"),))
     stats = Stats(replica_id="t0", incarnation="i", time=5000.0, epoch=7, step=60, steps_per_s=2.5)
     scene.put("stats/t0", stats)
+    assert "2.50" in "".join(drawn(scene))
     scene.put("members/t1", None)
     text = "\n".join(drawn(scene))
     for part in (
         "job j",
         "quorum 7",
         "suspect",
-        "2.50",
         "h:7",
         "has lost t1",
         "[bold]t9",

@@ -2,6 +2,9 @@
 // Everything that comes from the job is set as text (textContent, createTextNode), never as markup.
 
 const QUIET_MS = 6000;
+const PARTS = ["data", "compute", "wait", "recovery"];
+const USES = {productive: "committed steps", quorum: "waiting for a quorum", repeated: "repeated steps", pauses: "other pauses",
+  idle: "since the last step"};
 const $ = (id) => document.getElementById(id);
 let board = null, behind = 0, heard = Date.now(), shown = {};
 
@@ -48,23 +51,18 @@ function clock(seconds) {
 const unit = () => (board.local ? "round" : "step");
 const ago = (seconds) => `${duration(now() - seconds)} ago`;
 const known = (value, show) => (value === null || value === undefined ? "–" : show(value));
-const milliseconds = (seconds) => `${(seconds * 1000).toFixed(seconds < 0.01 ? 2 : 1)} ms`;
+const short = (seconds) => (seconds >= 1 ? duration(seconds) : `${(seconds * 1000).toFixed(seconds < 0.01 ? 1 : 0)} ms`);
+const perSecond = (rate) => (rate && rate < 0.1 ? rate.toPrecision(2) : rate.toFixed(2));
+const percent = (share) => `${(100 * share).toFixed(1)}%`;
 const plural = (n, thing) => `${n} ${thing}${n === 1 ? "" : "s"}`;
 // The JSON keeps the released names, in which "epoch" means a quorum.
 const stateLabel = (state) => (state === "in epoch" ? "in quorum" : state);
+const healthLabel = (health) => ({healthy: "training", degraded: "short of replicas"})[health] || health;
 const slug = (text) => text.replace(/[^a-z]+/g, "-");
 
 // -- charts -------------------------------------------------------------------------------------
 
 const room = (id, least) => Math.max(least, $(id).clientWidth);
-
-function sparkline(values, width, height) {
-  const top = Math.max(...values, 1e-9);
-  const x = (i) => (values.length < 2 ? width : (i * width) / (values.length - 1));
-  const points = values.map((v, i) => `${x(i).toFixed(1)},${(height - 1 - (v / top) * (height - 3)).toFixed(1)}`);
-  return s("svg", {width, height, viewBox: `0 0 ${width} ${height}`, "aria-hidden": true},
-    s("polyline", {points: points.join(" "), class: "curve"}));
-}
 
 function rateChart(rates) {
   const width = room("rate", 240), height = 84, left = 38, bottom = 14;
@@ -84,7 +82,7 @@ function rateChart(rates) {
     s("line", {x1: left, x2: width, y1: base, y2: base, class: "axis"}),
     s("polygon", {points: `${left},${base} ${line} ${x(to)},${base}`, class: "area"}),
     s("polyline", {points: line, class: "curve"}),
-    label(left - 5, y(top) + 8, top.toPrecision(2), "end"), label(left - 5, base, "0", "end"),
+    label(left - 5, y(top) + 8, String(Number(top.toPrecision(2))), "end"), label(left - 5, base, "0", "end"),
     label(left, height - 1, clock(from), "start"), label(width, height - 1, clock(to), "end"));
   svg.setAttribute("aria-label", `steps per second, last ${rates[rates.length - 1][1]}`);
   return svg;
@@ -132,51 +130,82 @@ function lanes(spans, moments) {
 
 // -- parts of the page --------------------------------------------------------------------------
 
-function figure(value, words) {
-  return h("div", {className: "card"}, h("b", {}, value), h("small", {}, words));
+function figure(id, title, value, words, worries) {
+  return h("div", {id, className: `card figure${worries ? " worries" : ""}`}, h("h2", {}, title), h("b", {}, value), h("small", {}, words));
 }
 
 function figures() {
-  const rate = board.rates.length ? board.rates[board.rates.length - 1][1] : null;
-  const inside = board.rows.filter((r) => r.rank !== null && r.steps_per_s !== null);
-  const wait = inside.length ? Math.max(...inside.map((r) => r.wait_s || 0)) : null;
-  const live = Object.entries(board.counts).reduce((n, [k, v]) => n + (k === "gone" || k === "suspect" || k === "hung" ? 0 : v), 0);
-  const age = board.epoch_time ? ` for ${duration(now() - board.epoch_time)}` : "";
+  const age = board.epoch_time ? `for ${duration(now() - board.epoch_time)}` : "";
+  const isShort = board.num_training < board.expected_replicas && board.health !== "finished";
+  const etcd = board.etcd_bytes === null ? [] : [figure("etcd", "etcd database",
+    percent(board.etcd_bytes / board.etcd_quota_bytes), `${size(board.etcd_bytes)} of ${size(board.etcd_quota_bytes)}`,
+    board.warnings.length)];
   return [
-    figure(board.epoch || "–", `quorum${age}${board.epoch_reason ? ` · ${board.epoch_reason}` : ""}`),
-    figure(known(board.step, String), `${unit()}${board.step_time ? ` · ${ago(board.step_time)}` : ""}`),
-    figure(known(rate, (r) => r.toFixed(2)), `steps/s${wait === null ? "" : ` · waits up to ${milliseconds(wait)} per step`}`),
-    figure(live, `replica groups live · at least ${board.min_replicas} needed`),
+    figure("step", board.local ? "Round" : "Step", known(board.step, String), board.step_time ? `reported ${ago(board.step_time)}` : ""),
+    figure("speed", `${board.local ? "Rounds" : "Steps"} per second`, known(board.steps_per_s, perSecond),
+      board.steps_per_s ? `${short(1 / board.steps_per_s)} per ${unit()}` : "", board.health === "stalled"),
+    figure("size", "Replica groups training", `${board.num_training} of ${board.expected_replicas}`,
+      `at least ${board.min_replicas} needed${board.num_lost ? ` · ${board.num_lost} lost` : ""}`, isShort),
+    figure("quorum", "Quorum", board.epoch || "–", [age, board.epoch_reason].filter(Boolean).join(" · ")),
+    ...checkpoint(),
+    ...etcd,
   ];
 }
 
+function checkpoint() {
+  return [];
+}
+
+// `parts` is a list of [class, seconds].
+function bar(parts, title) {
+  const total = parts.reduce((sum, [, seconds]) => sum + seconds, 0) || 1;
+  return h("span", {className: "bar", title}, parts.map(([name, seconds]) => {
+    const part = h("i", {className: `p-${name}`});
+    part.style.width = `${(100 * seconds) / total}%`;
+    return part;
+  }));
+}
+
+const legend = (name, words) => h("span", {className: "legend"}, h("span", {className: `dot p-${name}`}), words);
+
+function goodput() {
+  if (!board.goodput) return h("p", {className: "muted"}, "The goodput is known after the first steps.");
+  const {ratio, productive_s, lost_s, idle_s} = board.goodput;
+  const parts = [["productive", productive_s], ...Object.entries(lost_s), ["idle", idle_s]].filter(([, seconds]) => seconds >= 0.05);
+  return [h("div", {className: "share"}, h("b", {}, percent(ratio)), bar(parts, "")),
+    h("div", {}, parts.map(([name, seconds]) => legend(name, `${USES[name] || name} ${duration(seconds)}`)))];
+}
+
 function timeCell(row) {
-  if (row.compute_s === null && row.wait_s === null) return h("td", {className: "muted"}, "–");
-  const compute = row.compute_s || 0, wait = row.wait_s || 0, both = compute + wait || 1;
-  const bar = h("span", {className: "time", title: `compute ${milliseconds(compute)}, wait ${milliseconds(wait)}`},
-    h("i"), h("i"));
-  [compute, wait].forEach((part, i) => { bar.children[i].style.width = `${(100 * part) / both}%`; });
-  return h("td", {}, bar, `${milliseconds(compute)} + ${milliseconds(wait)}`);
+  const parts = PARTS.map((name) => [name, row[`${name}_s`] || 0]);
+  const total = parts.reduce((sum, [, seconds]) => sum + seconds, 0);
+  if (!total) return h("td", {className: "muted"}, "–");
+  const words = parts.filter(([, seconds]) => seconds >= total / 100).map(([name, seconds]) => `${name} ${short(seconds)}`).join(" · ");
+  return h("td", {}, bar(parts, words), h("span", {className: "muted"}, words));
+}
+
+function stateCell(row) {
+  const state = row.state === "gone" ? (row.lost ? "lost" : "left") : row.state === "in epoch" && row.straggler ? "straggler" : row.state;
+  return h("td", {}, h("span", {className: `dot s-${slug(state)}`}), stateLabel(state));
 }
 
 function members() {
   if (!board.rows.length) return h("p", {className: "muted"}, "No replica group is running.");
-  const inner = board.local ? [["inner steps", "num"], ["inner/s", "num"]] : [["steps/s", "num"]];
-  const head = [["rank", "num"], ["replica"], ["state"], [unit(), "num"], ...inner, [""], ["compute + wait"],
+  // The members of a quorum share one step rate. Only the steps of local training have a rate per member.
+  const inner = board.local ? [["inner steps", "num"], ["inner/s", "num"]] : [];
+  const head = [["rank", "num"], ["replica"], ["state"], [unit(), "num"], ...inner, [`time per ${unit()}`],
     ["healed", "num"], ["reported", "num"], ["address"], ["process"], ["note"]];
-  const rows = board.rows.map((r) => h("tr", {},
+  const rows = board.rows.map((r) => h("tr", {className: r.lost ? "lost" : r.live ? "" : "muted"},
     h("td", {className: "num"}, known(r.rank, String)),
     h("td", {className: "name", title: r.replica_id}, r.replica_id, r.num_ranks > 1 ? ` (${r.num_ranks} ranks)` : ""),
-    h("td", {}, h("span", {className: `dot s-${slug(r.state)}`}), stateLabel(r.state)),
+    stateCell(r),
     h("td", {className: "num"}, known(r.step, String)),
-    board.local ? h("td", {className: "num"}, known(r.inner_steps, String)) : [],
-    h("td", {className: "num"}, known(board.local ? r.inner_steps_per_s : r.steps_per_s, (v) => v.toFixed(2))),
-    h("td", {}, r.rates.length > 1 ? sparkline(r.rates, 72, 18) : ""),
+    board.local ? [known(r.inner_steps, String), known(r.inner_steps_per_s, perSecond)].map((t) => h("td", {className: "num"}, t)) : [],
     timeCell(r),
     h("td", {className: "num"}, r.bytes_healed ? size(r.bytes_healed) : "–"),
     h("td", {className: "num"}, known(r.time, (t) => h("time", {dateTime: String(t)}, ago(t)))),
     h("td", {}, r.address || "–"),
-    h("td", {}, r.pid ? `${r.host}:${r.pid}` : "–"),
+    h("td", {}, r.pid ? `${r.host}:${r.pid}` : r.host || "–"),
     h("td", {className: "note"}, r.note || r.phase)));
   const table = h("table", {}, h("thead", {}, h("tr", {}, head.map(([t, c]) => h("th", {className: c || ""}, t)))),
     h("tbody", {}, rows));
@@ -191,7 +220,7 @@ function moments() {
 }
 
 function rest() {
-  const lists = [["Recently departed", board.departed], ["Requests not yet acknowledged", board.requests],
+  const lists = [["Requests not yet acknowledged", board.requests],
     ["Keys that cannot be read", board.broken]].filter(([, items]) => items.length);
   $("rest").hidden = !lists.length;
   return lists.flatMap(([title, items]) => [h("h2", {}, title), h("ul", {}, items.map((i) => h("li", {}, i)))]);
@@ -217,19 +246,24 @@ function show() {
   if (quiet) banner("alarm", `The dashboard has not answered for ${duration((Date.now() - heard) / 1000)}; trying again.`);
   else banner("alarm", board && board.etcd_error ? `etcd: ${board.etcd_error}.${board.state === "training" ? " Training continues without etcd for a limited time." : ""} The data shown may be out of date.` : "");
   if (!board) return;
-  document.title = `${board.job}: ${board.state}`;
+  // Old data must not look healthy.
+  const health = quiet || board.etcd_error ? "unknown" : board.health;
+  document.title = `${board.job}: ${healthLabel(health)}`;
   $("job").textContent = board.job;
-  $("state").textContent = board.state;
-  $("state").className = `pill ${board.state === "empty" && board.epoch ? "lost" : slug(board.state)}`;
-  banner("reason", board.reason);
+  $("state").textContent = healthLabel(health);
+  $("state").className = `pill ${health}`;
+  banner("reason", board.problem);
+  $("reason").className = `banner ${health}`;
+  banner("warnings", board.warnings.join(" "));
   $("counts").textContent = Object.entries(board.counts).map(([state, n]) => `${n} ${stateLabel(state)}`).join(" · ");
   $("figures").replaceChildren(...figures());
+  put("goodput", board.goodput, goodput);
   put("rate", [board.rates, $("rate").clientWidth], () => rateChart(board.rates));
   put("members", [board.rows, board.num_hidden, board.local], members);
   for (const cell of $("members").querySelectorAll("time")) cell.textContent = ago(Number(cell.dateTime));
   $("lanes").replaceChildren(lanes(board.spans, board.moments));
   put("moments", board.moments, moments);
-  put("rest", [board.departed, board.requests, board.broken], rest);
+  put("rest", [board.requests, board.broken], rest);
 }
 
 // -- polling ------------------------------------------------------------------------------------

@@ -1,0 +1,122 @@
+"""Judge whether a job is healthy, and remember the replicas that it has lost. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from itertools import pairwise
+
+import msgspec
+
+from ftkit.core.model import Departed
+from ftkit.dashboard.job import Job
+from ftkit.dashboard.report import Member, Report
+from ftkit.dashboard.text import duration
+from ftkit.dashboard.timeline import Span
+
+NUM_FORMER = 50
+"""The maximum number of former members that stay in the table."""
+RECENT_S = 3600.0
+"""A dashboard that starts shows the members that were lost within this many seconds."""
+IDLE_S, IDLE_STEPS = 5.0, 5
+"""A job is stalled if it commits no step for this many seconds, and for the time of this many steps."""
+
+HEALTHS = ("healthy", "degraded", "stalled", "waiting", "finished", "stopped")
+"""The results of `judge`. A degraded job trains with fewer replicas than expected."""
+TRAINING = ("in epoch", "leaving")
+"""The states of the members that take part in the quorum's steps."""
+
+
+class FormerMembers:
+    """The replicas that are no longer running. They stay in the table until they return."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, Member] = {}
+        """The last row of each replica that was live in the previous report."""
+        self._former: dict[str, Member] = {}
+        self._departed: dict[str, Departed] = {}
+        self._is_first = True
+
+    def update(self, job: Job, status: Report, spans: Sequence[Span]) -> list[Member]:
+        """Return the members of the report, followed by the former members."""
+        listed = {member.replica_id for member in status.members}
+        exited = [name for name, gone in job.departed.items() if self._departed.get(name) != gone]
+        names, self._departed = dict.fromkeys((*self._former, *self._last, *exited)), job.departed
+        if self._is_first:  # A replica whose machine has died leaves no key, except in past quorums.
+            recent = (span for span, following in pairwise(spans) if following.time > status.time - RECENT_S)
+            names = dict.fromkeys((*(name for span in recent for name in span.members), *names))
+        self._is_first = False
+        absent = [name for name in names if name not in listed][-NUM_FORMER:]
+        self._former = {name: self._describe(name, job) for name in absent}
+        self._last = {m.replica_id: m if m.live else self._last.get(m.replica_id, m) for m in status.members}
+        return [*status.members, *self._former.values()]
+
+    def _describe(self, name: str, job: Job) -> Member:
+        last = self._former.get(name) or self._last.get(name) or Member(replica_id=name, state="gone")
+        row = Member(replica_id=name, state="gone", live=False, host=last.host, incarnation=last.incarnation)
+        gone = job.departed.get(name)
+        if gone is not None and (not last.incarnation or gone.proves(last.incarnation)):
+            note, step = f"gone: {gone.how or 'ended'}", gone.version.step
+            return msgspec.structs.replace(row, host=gone.host or last.host, step=step, note=note)
+        return self._former.get(name) or msgspec.structs.replace(row, note="gone: its lease has expired")
+
+
+def is_lost(member: Member) -> bool:
+    """Return whether a replica has failed, as opposed to running or having left gracefully."""
+    return not member.live and member.note != "gone: left"
+
+
+def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lost: int) -> int:
+    """Return how many replicas should be training.
+
+    If the job was started without `expected_replicas`, lost replicas count until others have replaced them.
+    """
+    config = job.config
+    if config is not None and config.expected_replicas > config.min_replicas:
+        return config.expected_replicas
+    largest = max((span.num_members for span in spans), default=0)
+    return max(0 if config is None else config.min_replicas, min(largest, num_training + num_lost))
+
+
+class Pace:
+    """A tracker of when a job last made progress. It notices a stall long before the job's `timeout`."""
+
+    def __init__(self) -> None:
+        self.moved_at: float | None = None
+        """The Unix time at which the dashboard last saw progress, or first saw the job train."""
+        self.idle_s = 0.0
+        """The seconds for which the members have reported the same step, or 0 if that is not unusual."""
+        self._position: tuple[int, int] | None = None
+        self._reported_at = 0.0
+        self._rates: deque[float] = deque([0.0], maxlen=3)
+        """The rates in the last reports of progress. The newest may already reflect a stall."""
+
+    def update(self, status: Report) -> None:
+        """Take note of a new report."""
+        if status.step is None:
+            return
+        position = status.step, max((member.inner_steps or 0 for member in status.members), default=0)
+        last, self._position = self._position, position
+        # A lower step is no progress. The step seems to fall when the member that reported it is lost.
+        if last is None or position[0] > last[0] or position[1] > last[1]:
+            self.moved_at, self._reported_at = status.time, 0.0
+            self._rates.append(status.steps_per_s or 0.0)
+        self._reported_at = self._reported_at or status.step_time or 0.0
+        idle_s = (status.step_time or 0.0) - self._reported_at
+        is_unusual = idle_s >= IDLE_S and idle_s * max(self._rates) >= IDLE_STEPS
+        self.idle_s = idle_s if is_unusual else 0.0
+
+
+def judge(
+    status: Report, *, finished: bool, idle_s: float, num_training: int, expected: int
+) -> tuple[str, str]:
+    """Return the job's health, and an explanation unless the job is healthy."""
+    if status.state == "empty":
+        return "finished" if finished else "stopped" if status.epoch else "waiting", status.reason
+    if status.state != "training":
+        return "stalled" if status.state == "stalled" else "waiting", status.reason
+    if idle_s:
+        return "stalled", f"no step has been committed for at least {duration(idle_s)}"
+    if num_training < expected:
+        return "degraded", f"only {num_training} of {expected} expected replica groups are training"
+    return "healthy", ""
