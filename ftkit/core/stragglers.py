@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
-from statistics import fmean, median, median_low
+from statistics import fmean, median
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -86,7 +86,9 @@ class Window(NamedTuple):
     """The mean duration of a step, including the waits for peers."""
     summaries: dict[Member, Summary]
     typical: Summary
-    """The median of each field over the replicas. With two replicas, it is the lower value."""
+    """The lower median of each field, not counting its highest value."""
+    means: list[float]
+    """The mean own times of all replicas, in ascending order."""
     veto: bool = False
     """Whether some replica objects to draining."""
 
@@ -95,20 +97,26 @@ class Window(NamedTuple):
         return delay_s >= max(SLOWER * self.typical.low, LEAST_S, LEAST_COST * self.step_s)
 
     def delay_s(self, member: Member) -> float:
-        """Return by how many seconds per step `member` was slower than a typical replica."""
-        return self.summaries.get(member, self.typical).mean - self.typical.mean
+        """Return by how many seconds per step `member` was slower than the median of the other replicas."""
+        means, own = self.means, self.summaries.get(member)
+        if own is None or len(means) < 2:
+            return 0.0
+        lower, upper = (
+            means[i + (means[i] >= own.mean)] for i in (len(means) // 2 - 1, (len(means) - 1) // 2)
+        )
+        return own.mean - (lower + upper) / 2
 
     def is_steadily_slow(self, member: Member) -> bool:
         """Return whether even the fast steps of `member` took longer than the others' slow steps.
 
-        This comparison of ranks needs no model of the noise. Equally fast replicas pass it in 2 % of the
-        windows, however much their steps vary.
+        This comparison of ranks needs no model of the noise. Equally fast replicas pass it in 2 to 4 % of
+        the windows, however much their steps vary.
         """
         low = self.summaries.get(member, self.typical).low
         return low > self.typical.high and self.is_delay(low - self.typical.low)
 
 
-_QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0))
+_QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0), [])
 """A window in which all own times were below `LEAST_S`."""
 
 
@@ -159,8 +167,10 @@ def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
         low, high, word, data, share = reduced[at : at + width]
         mean, rank = divmod(word, 1 << _RANK_BITS)
         summaries[seats[rank][:2]] = Summary(low / 1e6, high / 1e6, mean / 1e6, data / 1e6, share / 1e6)
-    typical = Summary(*map(median_low, zip(*summaries.values(), strict=True)))
-    return Window(reduced[0] / 1e6, summaries, typical, bool(reduced[1]))
+    middle = max(0, len(summaries) - 2) // 2
+    typical = Summary(*(sorted(values)[middle] for values in zip(*summaries.values(), strict=True)))
+    means = sorted(summary.mean for summary in summaries.values())
+    return Window(reduced[0] / 1e6, summaries, typical, means, bool(reduced[1]))
 
 
 class Detector:
@@ -225,7 +235,7 @@ def _has_recovered(member: Member, recent: Sequence[Window]) -> bool:
 
     The gap between the two thresholds keeps a borderline replica from being named again and again.
     """
-    return sum(window.is_delay(2 * window.delay_s(member)) for window in recent) <= 1
+    return sum(w.is_steadily_slow(member) or w.is_delay(2 * w.delay_s(member)) for w in recent) <= 1
 
 
 class DrainPolicy:
