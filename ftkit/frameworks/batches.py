@@ -26,6 +26,7 @@ from ftkit.frameworks.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.timer import Use
 
 logger = logging.getLogger(__name__)
 
@@ -349,7 +350,8 @@ class Batches(LoaderProxy):
                 self._bind(weighted=len(positions) < count or bool(self._ranks))
         self._stands_in = share >= len(positions)
         self._engine.passes.begin_batch(is_last=True, stands_in=self._stands_in)
-        batch = epoch.get(positions[share % len(positions)], count)
+        with self._engine.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
+            batch = epoch.get(positions[share % len(positions)], count)
         left = within.left(total)
         self._follow(None if left is None else -(-left // count))
         return batch

@@ -12,6 +12,7 @@ import torch
 
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
+from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import place_of, place_to_save, planned_place, refuse_ranks
 from ftkit.frameworks.rounds import Round
@@ -158,13 +159,27 @@ class ReplicaStrategy(Steps, Collectives):
             self._device_index = planned_place(manager)[0] % num_devices
         self._options.choose_backend(manager, self.root_device)
         self._update_rank()
-        # Lightning has no hooks around these two methods, so they are wrapped until `teardown`.
+        # Lightning has no hooks around these methods, so they are wrapped until `teardown`.
         checkpoints, data = trainer._checkpoint_connector, trainer._data_connector
         checkpoints._restore_modules_and_callbacks = partial(
             self._restore, checkpoints._restore_modules_and_callbacks
         )
+        logs = trainer._logger_connector
+        logs.log_metrics = partial(self._log_metrics, logs.log_metrics)
         if not self.shards:
             data.prepare_data = partial(one_at_a_time, trainer, manager.settings.job, data.prepare_data)
+
+    def _log_metrics(self, log: Callable[..., None], metrics: Any, *args: Any, **kwargs: Any) -> None:
+        """Add the job's size and goodput to the metrics of a training step, which go to the loggers."""
+        trainer, ours = self._trainer, dict[str, float]()
+        is_of_step = trainer.training and trainer._logger_connector._first_loop_iter is not None
+        if self.manager is not None and self.joined and is_of_step:
+            goodput = self.manager.goodput()
+            ours[REPLICAS] = self.manager.num_participants()
+            ours |= {} if goodput is None else {GOODPUT: goodput.ratio}
+        log({**metrics, **ours}, *args, **kwargs)
+        for name in ours:  # `trainer.logged_metrics` holds only what the script has logged
+            trainer._logger_connector._logged_metrics.pop(name, None)
 
     def _update_rank(self) -> None:
         assert self.manager is not None, "a fit is running"
@@ -257,6 +272,7 @@ class ReplicaStrategy(Steps, Collectives):
             "_restore_modules_and_callbacks", None
         ):
             vars(trainer._data_connector).pop("prepare_data", None)
+            vars(trainer._logger_connector).pop("log_metrics", None)
             self.loaders.release()
         self.joined = False
         if self.shards:  # Lightning would move the module to the CPU, which FSDP2 does not allow

@@ -18,6 +18,7 @@ from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, FtkitError
+from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.manager import Manager, engine_of
 from ftkit.transformers import checkpoints
 from ftkit.transformers.collectives import routed
@@ -241,10 +242,18 @@ class Run:
             return method(*args, **kwargs)
 
     def log(self, method: Method, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        """Log the mean loss of the replicas."""
+        """Log the mean loss of the replicas. With each training loss, log the job's size and goodput."""
         losses: dict[str, float] = {name: logs[name] for name in ("loss", "train_loss") if name in logs}
         if losses and self._processes.is_distributed:
-            logs.update(self._average(losses))
+            # All replicas log the same goodput, because the log is part of their state.
+            goodput = self._manager.goodput()
+            ratio, knows = (0.0, 0.0) if goodput is None else (goodput.ratio, 1.0)
+            means = self._average({**losses, GOODPUT: ratio, "knows": knows})
+            logs.update({name: means[name] for name in losses})
+            if "loss" in logs:
+                logs[REPLICAS] = self._manager.num_participants()
+                if means["knows"]:
+                    logs[GOODPUT] = round(means[GOODPUT] / means["knows"], 4)
         method(logs, *args, **kwargs)
 
     def save_checkpoint(self, method: Method, *args: Any, **kwargs: Any) -> None:
