@@ -3,6 +3,7 @@
 The README is the front page. The build fails on a broken link or a page that is missing from the menu.
 """
 
+import re
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ docs/local-training
 docs/transport
 docs/operations
 docs/monitoring
+docs/schedulers
 docs/preemptible
 docs/chaos
 docs/upgrading
@@ -84,6 +86,20 @@ def finish_front_page(app: "Sphinx", page: str, source: list[str]) -> None:
         source[0] = source[0].replace('"docs/site/', '"') + MENU
 
 
+def include_recipes(app: "Sphinx", page: str, source: list[str]) -> None:
+    """Show a recipe's text below each link to it that stands on a line of its own.
+
+    A Git host cannot include files, so it shows only the link.
+    """
+
+    def include(link: re.Match[str]) -> str:
+        language = {"sbatch": "bash", "service": "ini", "yaml": "yaml"}[link[2]]
+        return f"{link[0]}\n\n```{{literalinclude}} {link[1]}\n:language: {language}\n```"
+
+    source[0] = re.sub(r"^\[.+\]\((\.\./examples/deploy/.+\.(\w+))\)$", include, source[0], flags=re.M)
+
+
 def setup(app: "Sphinx") -> None:
-    """Register the handler that adapts the README; Sphinx calls this function."""
+    """Register the handlers that adapt the pages; Sphinx calls this function."""
     app.connect("source-read", finish_front_page)
+    app.connect("source-read", include_recipes)

@@ -160,6 +160,6 @@ FINAL_ERRORS = (
 """The errors that a restart would not fix."""
 
 LEFT_EXIT = 75
-"""The exit code (EX_TEMPFAIL) recommended for a script that was asked to leave the job."""
+"""The exit code (EX_TEMPFAIL) of `ftkit run` after its replica group was asked to leave the job."""
 FINAL_EXIT = 2
 """The exit code after one of the `FINAL_ERRORS`. Launchers should not restart the process."""

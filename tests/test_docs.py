@@ -31,6 +31,11 @@ DOCUMENTS = sorted(
     for path in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
     if "ftkit-demo" not in path.as_posix()
 )
+RECIPES = sorted(
+    path
+    for pattern in ("*.sbatch", "*.service", "job*.yaml", "etcd.yaml")
+    for path in (ROOT / "examples/deploy").glob(pattern)
+)
 
 INTERNAL_VARIABLES = {"FTKIT_REPLICA_INDEX"}
 """The variables with ftkit's prefix that are not settings."""
@@ -190,9 +195,10 @@ def test_the_site_builds_without_a_warning(tmp_path):
     assert built.returncode == 0, built.stderr
     assert "ftkit.Manager.start_step" in (tmp_path / "docs/api.html").read_text(encoding="utf-8")
     assert (tmp_path / "index.html").exists()
+    assert "SLURM_ARRAY_TASK_ID" in (tmp_path / "docs/schedulers.html").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
+@pytest.mark.parametrize("path", DOCUMENTS + RECIPES, ids=lambda p: p.name)
 def test_variables_that_are_named_exist(path):
     known = {variable for field in FIELDS for variable in field.variables} | INTERNAL_VARIABLES
     named = set(re.findall(r"\b(?:FTKIT|ETCDCTL)_[A-Z_]*[A-Z]\b", path.read_text(encoding="utf-8")))
@@ -326,6 +332,12 @@ def test_the_sharded_checkpoint_recipe_resumes_from_the_last_complete_checkpoint
     assert "resumed" not in launch_sharded(snippet, 5, tmp_path)
     (tmp_path / "checkpoints/8").mkdir()  # a save that was interrupted
     assert launch_sharded(snippet, 9, tmp_path).count("resumed at step 4") == 4
+
+
+@pytest.mark.parametrize("path", RECIPES, ids=lambda p: p.name)
+def test_each_recipe_is_shown_in_the_docs(path):
+    page = (ROOT / "docs/schedulers.md").read_text(encoding="utf-8")
+    assert f"\n[{path.name}](../examples/deploy/{path.name})\n" in page
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)

@@ -244,8 +244,8 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
     if outcome is None:
         raise FtkitError(
             f"{name} has left, but is not training again after {wait_s:g} s: check its log before "
-            "another group "
-            "is asked to leave, or increase --timeout. `ftkit launch` and most schedulers start a "
-            "group again only if its script exits with a non-zero code (docs/preemptible.md)"
+            "another group is asked to leave, or increase --timeout. A scheduler restarts a drained group if "
+            "`ftkit run` has started it. `ftkit launch` does so only if the script exits with a non-zero "
+            "code (docs/preemptible.md)"
         )
     return outcome

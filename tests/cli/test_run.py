@@ -1,5 +1,6 @@
 """Tests of `ftkit run` with real processes. Two commands on this machine play the nodes of one group."""
 
+import contextlib
 import re
 import signal
 
@@ -8,6 +9,7 @@ import pytest
 from ftkit.cli.main import main
 from ftkit.etcd.ports import free_port
 from tests.cli.conftest import alive, eventually
+from tests.security.ports import harass, listening
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
@@ -90,6 +92,26 @@ def test_nodes_of_different_groups_do_not_join_each_other(node):
     for one in nodes:
         one.signal(signal.SIGTERM)
         assert (one.wait(), one.out) == (75, [])
+
+
+@pytest.mark.slow
+def test_invalid_input_on_the_port_of_node_0_does_not_keep_the_group_from_forming(node):
+    first = node("pass", rank=0)
+    eventually(lambda: listening(first.process.pid), "node 0 listens")
+    (address,) = listening(first.process.pid)
+    with contextlib.ExitStack() as stack:
+        for sock in harass(address, seed=0):
+            stack.enter_context(sock)
+        assert [node("pass", rank=1).wait(), first.wait()] == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_hang_on_the_second_node_ends_both_nodes_with_a_failure(node):
+    hangs = TRAINS.replace("time.sleep(0.02)", "time.sleep(600 * (manager.current_step() == 2))")
+    nodes = [node(script, "--progress-timeout", 5, rank=rank) for rank, script in enumerate((TRAINS, hangs))]
+    (code,) = {one.wait(90) for one in nodes}
+    assert code not in (0, 2, 75)
 
 
 def test_sigterm_before_the_script_has_a_manager_gives_code_75(node):

@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import wait_until
-
 pytestmark = pytest.mark.usefixtures("fork_server")
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
@@ -92,62 +90,21 @@ def test_the_first_script_is_killed_and_resumed(
 
 
 TRAINS = """
-    model = torch.nn.Linear(4, 1)
-    with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state_dict) as manager:
-        steps = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
-        while not os.path.exists("enough"):
-            steps.zero_grad()
-            time.sleep(0.01)
-            steps.step()
+import time, torch, ftkit
+
+model = torch.nn.Linear(4, 1)
+with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state_dict) as manager:
+    steps = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
+    while True:
+        steps.zero_grad()
+        time.sleep(0.01)
+        steps.step()
 """
-
-
-def spot_script(folder: Path) -> None:
-    """Write the script from the page, with a small training loop added."""
-    (snippet,) = snippets(SPOT)
-    whole = snippet.replace("def train(): ...  # your script\n", f"def train():{TRAINS}")
-    assert "zero_grad" in whole
-    (folder / "train.py").write_text(f"import os, time, torch\n{whole}", encoding="utf-8")
 
 
 def stand_in(folder: Path, name: str, body: str) -> None:
     (folder / name).write_text(f"#!/bin/bash\n{body}\n", encoding="utf-8")
     (folder / name).chmod(0o755)
-
-
-@pytest.mark.slow
-@pytest.mark.extended
-def test_a_task_of_the_slurm_array_is_requeued_after_a_notice_and_not_when_it_has_finished(
-    etcd_url: str, job: str, tmp_path: Path
-) -> None:
-    """Slurm is faked: `srun` runs the command, and `scontrol` records its arguments."""
-    spot_script(tmp_path)
-    batch = re.sub(r"http://etcd-1\S+", etcd_url, snippets(SPOT, "bash")[0])
-    stand_in(tmp_path, "batch", batch.removeprefix("#!/bin/bash\n"))
-    stand_in(tmp_path, "srun", 'echo $$ > pid; exec "$@"')
-    stand_in(tmp_path, "scontrol", 'echo "$@" >> requeued')
-    stand_in(tmp_path, "python", f'exec {sys.executable} "$@"')
-    environment = clean_environment(
-        PATH=f"{tmp_path}:{os.environ['PATH']}",
-        SLURM_ARRAY_JOB_ID=job,
-        SLURM_ARRAY_TASK_ID="3",
-        SLURM_JOB_ID="77",
-    )
-
-    def steps_are_made() -> bool:
-        words = [sys.executable, "-m", "ftkit.cli.main", "status", "--etcd", etcd_url, "--job", f"llm-{job}"]
-        printed = subprocess.run(words, capture_output=True, text=True, check=False, env=clean_environment())
-        return "training, quorum" in printed.stdout and "replica-3" in printed.stdout
-
-    for life in ("taken away", "finished"):
-        task = subprocess.Popen([tmp_path / "batch"], cwd=tmp_path, env=environment)
-        wait_until(steps_are_made, 60.0, "training")
-        if life == "finished":
-            (tmp_path / "enough").touch()
-        else:
-            os.kill(int((tmp_path / "pid").read_text()), 15)
-        assert task.wait(60) == 0
-        assert (tmp_path / "requeued").read_text() == "requeue 77\n"
 
 
 class Cloud(BaseHTTPRequestHandler):
@@ -178,10 +135,10 @@ class Cloud(BaseHTTPRequestHandler):
 def test_a_termination_notice_from_the_metadata_service_drains_the_replica(
     chaos_job, chaos_etcd, tmp_path: Path
 ) -> None:
-    spot_script(tmp_path)
+    (tmp_path / "train.py").write_text(TRAINS, encoding="utf-8")
     job = chaos_job(tmp_path / "train.py", groups=2)
     job.wait_training("trainer-0", "trainer-1")
-    watch = snippets(SPOT, "bash")[1].replace("sleep 5", "sleep 0.1")
+    watch = snippets(SPOT, "bash")[0].replace("sleep 5", "sleep 0.1")
     with HTTPServer(("127.0.0.1", 0), Cloud) as cloud:
         threading.Thread(target=cloud.serve_forever, daemon=True).start()
         watch = watch.replace("http://169.254.169.254", f"http://127.0.0.1:{cloud.server_port}")

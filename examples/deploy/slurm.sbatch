@@ -1,0 +1,20 @@
+#!/bin/bash
+# Eight replica groups of one node each. Submit with: sbatch slurm.sbatch train.py [arguments]
+#SBATCH --array=0-7
+#SBATCH --nodes=1 --ntasks-per-node=1 --gpus-per-node=8 --cpus-per-task=64 --mem=400G
+#SBATCH --time=24:00:00 --signal=TERM@120 --requeue --open-mode=append
+
+export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
+export FTKIT_JOB=llm-$SLURM_ARRAY_JOB_ID
+export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints  # All nodes must share this folder.
+
+# Some versions of srun do not inherit --cpus-per-task.
+srun --cpus-per-task="$SLURM_CPUS_PER_TASK" ftkit run --nproc-per-node "$SLURM_GPUS_ON_NODE" -- "$@"
+code=$?
+
+# Codes 0 and 2 are final. A task that has left (75) always returns; one that crashed, up to a limit.
+if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then
+    # Do not use SLURM_JOB_ID: in the last task it is the id of the array, and would requeue all tasks.
+    scontrol requeue "${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}"
+fi
+exit $code

@@ -1,0 +1,140 @@
+"""The batch scripts of examples/deploy, unchanged, on a real Slurm with four nodes on this machine.
+
+The nodes claim the CPUs, memory and GPUs that the scripts ask for. Flags of sbatch make the jobs smaller.
+"""
+
+import os
+import re
+
+import pytest
+
+from tests.deploy.programs import from_debian
+from tests.deploy.recipes import RECIPES, Training, add_hosts, start_etcd_of_the_unit
+from tests.deploy.sandbox import Sandbox
+
+pytestmark = pytest.mark.deploy
+
+NODES = [f"node{n}" for n in range(1, 5)]
+CONFIGURATION = """
+ClusterName=test
+SlurmctldHost={host}(127.0.0.1)
+SlurmUser=root
+AuthInfo=socket={folder}/munge.socket,cred_expire=10
+StateSaveLocation={folder}/state
+SlurmctldPidFile={folder}/slurmctld.pid
+SlurmdPidFile={folder}/%n.pid
+SlurmdSpoolDir={folder}/spool-%n
+SlurmdParameters=config_overrides
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+MpiDefault=none
+MailProg=/bin/true
+MessageTimeout=60
+SelectType=select/cons_tres
+SelectTypeParameters=CR_Core_Memory
+SchedulerParameters=sched_interval=1,batch_sched_delay=0
+GresTypes=gpu
+NodeName=node[1-4] Port=[7001-7004] CPUs=64 RealMemory=500000 Gres=gpu:8
+PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE
+"""
+
+
+class Slurm:
+    def __init__(self, sandbox):
+        self.sandbox, folder = sandbox, sandbox.folder
+        for program, package in (("munged", "munge"), ("sbatch", "slurm-client")):
+            from_debian(program, package)
+        host = sandbox.run("hostname", "--short").stdout.strip()
+        (folder / "slurm.conf").write_text(CONFIGURATION.format(host=host, folder=folder))
+        (folder / "gres.conf").write_text(f"NodeName=node[1-4] Name=gpu File={folder}/gpu[0-7]\n")
+        for number in range(8):
+            (folder / f"gpu{number}").symlink_to("/dev/null")
+        (folder / "munge.key").write_bytes(os.urandom(64))
+        (folder / "munge.key").chmod(0o600)
+        sandbox.env["SLURM_CONF"] = str(folder / "slurm.conf")
+        add_hosts(sandbox, *NODES)
+        files = [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
+        sandbox.start("munge", "munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
+        sandbox.wait_until((folder / "munge.socket").exists, "munge starts")
+        sandbox.start("slurmctld", from_debian("slurmctld"), "-D")
+        for node in NODES:
+            sandbox.start(node, from_debian("slurmd"), "-D", "-N", node)
+        idle = ("sinfo", "--noheader", "--format=%D %t")
+        sandbox.wait_until(lambda: sandbox.run(*idle, check=False).stdout == "4 idle\n", "the nodes are idle")
+
+    def submit(self, recipe, *flags):
+        flags = ("--parsable", "--gpus-per-node=1", "--output=task-%a.log", *flags)
+        self.array = self.sandbox.run("sbatch", *flags, RECIPES / recipe, "train.py").stdout.strip()
+
+    def task(self, number):
+        shown = self.sandbox.run("scontrol", "--oneliner", "show", "job", f"{self.array}_{number}").stdout
+        return dict(re.findall(r"(\w+)=(\S*)", shown))
+
+    def set_time_limit(self, number, minutes):
+        self.sandbox.run("scontrol", "update", f"JobId={self.array}_{number}", f"TimeLimit={minutes}")
+
+    def result(self, number):
+        """Wait until a task has ended for good, and return its state, its exit code and its restarts."""
+        queued = ("squeue", "--noheader", "--array", "--format=%K")
+        self.sandbox.wait_until(lambda: str(number) not in self.sandbox.run(*queued).stdout, "the task ends")
+        task = self.task(number)
+        return task["JobState"], task["ExitCode"], int(task["Restarts"])
+
+    def log(self, number):
+        return (self.sandbox.folder / f"task-{number}.log").read_text()
+
+
+@pytest.fixture
+def slurm(tmp_path_factory):
+    with Sandbox(tmp_path_factory.mktemp("slurm")) as sandbox:  # The paths of Slurm's sockets must be short.
+        start_etcd_of_the_unit(sandbox)
+        yield Slurm(sandbox)
+
+
+def test_each_task_of_the_array_fails_and_returns_alone(slurm):
+    """The last task matters most, because its job id is also the id of the whole array."""
+    training = Training(slurm.sandbox)
+    slurm.submit("slurm.sbatch", "--array=0-2")
+    lives = {0: 1, 1: 1, 2: 1}
+    training.wait_for(lives)
+    for group in lives:
+        training.fail(group, 1)
+        lives[group] += 1
+        training.wait_for(lives)
+
+    minutes = int(slurm.task(2)["RunTime"].split(":")[1])
+    slurm.set_time_limit(2, minutes + 2)
+    slurm.sandbox.wait_until(
+        lambda: "exiting with code 75" in slurm.log(2), "the task leaves before its limit"
+    )
+    slurm.set_time_limit(2, 60)
+    training.wait_for(lives | {2: 3})
+
+    training.fail(0, 2)
+    assert slurm.result(0) == ("FAILED", "2:0", 1)
+    slurm.sandbox.run("scancel", f"{slurm.array}_2")
+    assert slurm.result(2)[::2] == ("CANCELLED", 2)
+    training.wait_for({1: 2})
+    training.finish(1)
+    assert slurm.result(1) == ("COMPLETED", "0:0", 1)
+
+
+def test_a_group_on_two_nodes_fails_and_returns_as_a_whole(slurm):
+    training = Training(slurm.sandbox)
+    slurm.submit("slurm-multinode.sbatch", "--array=0-1")
+    training.wait_for({0: 1, 1: 1})
+    training.fail(1, 1)
+    training.wait_for({0: 1, 1: 2})
+    training.fail(0, 2)
+    assert slurm.result(0) == ("FAILED", "2:0", 0)
+    assert slurm.log(0).count("exiting with code 2") == 2
+    training.finish(1)
+    assert slurm.result(1) == ("COMPLETED", "0:0", 1)
+
+
+@pytest.mark.parametrize("recipe", ["slurm.sbatch", "slurm-multinode.sbatch"])
+def test_a_wrong_setting_is_not_requeued(slurm, recipe):
+    Training(slurm.sandbox)
+    slurm.submit(recipe, "--array=0", "--gpus-per-node=8", "--export=ALL,FTKIT_TIMEOUT=soon")
+    assert slurm.result(0) == ("FAILED", "2:0", 0)
+    assert "FTKIT_TIMEOUT=soon" in slurm.log(0)
