@@ -286,10 +286,14 @@ class CheckpointStore:
 
     def read_owner(self) -> dict[str, Any] | None:
         """Return the value that `write_owner` stored last, or None if there is no complete one."""
-        try:
-            return msgspec.json.decode(self._storage.read(OWNER), type=dict[str, Any])
-        except (FileNotFoundError, msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
-            return None
+        for _ in range(3):
+            try:
+                return msgspec.json.decode(self._storage.read(OWNER), type=dict[str, Any])
+            except FileNotFoundError:
+                break
+            except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+                time.sleep(0.05)  # A running job may be rewriting the file.
+        return None
 
     def write_owner(self, owner: Mapping[str, Any]) -> None:
         """Store a description of the job that uses the directory."""

@@ -31,6 +31,7 @@ examples:
   ftkit bench gpu                              check that ftkit works on the local GPUs, and time it
   ftkit bench gpu --device cpu                 the same over gloo, on a machine without GPUs
   ftkit bench transfer --sizes 256,1024        state transfer speed compared with a plain socket
+  ftkit bench checkpoint --sizes 400,4096      checkpoints compared with torch.save and torch's DCP
 
 All processes, including etcd, run on this machine. Report medians, and compare numbers only within one run.
 """
@@ -101,6 +102,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     _numbers(transfer, reps=(3, "repetitions, each of which runs every method"))
 
+    saving = which.add_parser(
+        "checkpoint", help="the cost of checkpoints, and resumes after killing all groups"
+    )
+    saving.add_argument("--sizes", type=sizes, default=[1024], metavar="MIB,...", help="default 1024")
+    saving.add_argument(
+        "--dir", metavar="DIR", help="a folder on the disk to test (default: the temporary one)"
+    )
+    _numbers(
+        saving,
+        groups=(3, "replica groups"),
+        period_ms=(500.0, "compute time per step in ms"),
+        reps=(3, "checkpoints per size and method"),
+        rounds=(10, "how often all groups of a small job are killed"),
+        seed=(0, "seed for the kill times"),
+    )
+
     gpu = which.add_parser("gpu", help="DDP and HSDP over NCCL: steps, a kill in backward, a heal")
     gpu.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: the same over gloo")
     gpu.add_argument("--model", choices=("ddp", "hsdp"), help="run only this model (default: both)")
@@ -150,6 +167,7 @@ def run(args: argparse.Namespace) -> int:
         "trials": 1,
         "pairs": 1,
         "reps": 1,
+        "rounds": 0,
         "nproc_per_group": 1,
         "state_mib": 0,
         "period_ms": 0,

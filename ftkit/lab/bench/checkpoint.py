@@ -1,0 +1,104 @@
+"""`ftkit bench checkpoint`: measure checkpoints beside `torch.save` and `torch.distributed.checkpoint`.
+
+For each size, one process times torch's methods. Then a real job writes checkpoints of the same tensors, is
+killed, and resumes with an empty etcd. At the end, a small job is killed again and again, and its result is
+compared with that of an undisturbed run.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tempfile
+from argparse import Namespace
+from pathlib import Path
+from typing import Any
+
+from ftkit.errors import FtkitError
+from ftkit.etcd.embedded import EtcdServer
+from ftkit.lab.bench.figures import Progress, Row, chosen, median, write_flags
+from ftkit.lab.bench.steady import launch
+from ftkit.lab.job import environment
+
+_WORKER = "ftkit.lab.bench.checkpoint_worker"
+_TORCH = ("torch.save", "dcp.save", "dcp.async_save")
+
+
+def measure(args: Namespace, progress: Progress) -> Row:
+    """Return the times in seconds and the memory in MiB. Times are medians over `args.reps` checkpoints."""
+    rows: list[Row] = []
+    goals: list[Row] = []
+    for mib in args.sizes:
+        with tempfile.TemporaryDirectory(prefix="ftkit-bench-", dir=args.dir) as name:
+            progress(f"{mib} MiB with torch")
+            found = _run(_WORKER, kind="torch", mib=mib, reps=args.reps, out=name)
+            progress(f"{mib} MiB with ftkit")
+            found["ftkit"] = _with_ftkit(args, mib, Path(name))
+        rows += [{"mib": mib, "method": method, **figures} for method, figures in found.items()]
+        goals.append({"mib": mib, **_ratios(found, mib / args.groups)})
+    result = {
+        "bench": "checkpoint",
+        **chosen(args, "groups", "period_ms", "reps"),
+        "rows": rows,
+        "ratios": goals,
+    }
+    if args.rounds:
+        progress(f"{args.rounds} rounds of killing all replicas")
+        with tempfile.TemporaryDirectory(prefix="ftkit-bench-", dir=args.dir) as name:
+            result |= _run(
+                "ftkit.lab.bench.checkpoint_kills", out=name, **chosen(args, "groups", "rounds", "seed")
+            )
+    return result
+
+
+def _ratios(found: Row, share_mib: float) -> Row:
+    """Compare ftkit's figures with the best of torch's, and its memory with a replica's share."""
+    own = found["ftkit"]
+    ratios = {
+        "stall_to_async_save": own["stall_s"] / found["dcp.async_save"]["stall_s"],
+        "durable_to_fastest": own["durable_s"] / min(found[method]["durable_s"] for method in _TORCH),
+        "resume_to_dcp_load": own["resume_s"] / found["dcp.save"]["resume_s"],
+    }
+    if own["extra_mib"] is not None:
+        ratios["memory_to_share"] = own["extra_mib"] / share_mib
+    return {name: round(ratio, 3) for name, ratio in ratios.items()}
+
+
+def _run(module: str, **flags: object) -> Any:
+    """Run a module without the user's settings, and return the JSON that it prints."""
+    command = [sys.executable, "-m", module, write_flags(**flags)]
+    pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(
+        command, env=environment({}), text=True, start_new_session=True, **pipes
+    ) as process:
+        try:
+            output, errors = process.communicate()
+        finally:
+            process.terminate()  # After Ctrl-C, this lets the module stop the processes that it has started.
+    if process.returncode:
+        raise FtkitError(f"{module} exited with code {process.returncode}: {errors[-3000:]}")
+    return json.loads(output)
+
+
+def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
+    """Run one job that saves and one that resumes. Each figure is that of the slowest or largest replica."""
+    found = {}
+    for kind in ("save", "resume"):
+        with EtcdServer(data_dir=folder / f"etcd-{kind}") as etcd:
+            words = ("--etcd", etcd.url, "--checkpoint-dir", folder / "checkpoints", "--checkpoint-keep", 0)
+            flags = {"kind": kind, "mib": mib, **chosen(args, "groups", "period_ms", "reps")}
+            with launch(_WORKER, folder, args.groups, 1, *words, **flags) as job:
+                job.wait(120 + args.reps * (mib / 20 + args.period_ms / 100))
+        found[kind] = [json.loads(path.read_bytes()) for path in folder.glob(f"{kind}.*.json")]
+
+    def slowest(name: str) -> float:
+        return median([max(times) for times in zip(*(one[name] for one in found["save"]), strict=True)])
+
+    extra = [one["extra_mib"] for one in found["save"]]
+    return {
+        "stall_s": slowest("stall_s"),
+        "durable_s": slowest("durable_s"),
+        "extra_mib": None if None in extra else max(extra),
+        "resume_s": round(max(one["resume_s"] for one in found["resume"]), 4),
+    }
