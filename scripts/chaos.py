@@ -80,7 +80,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
 
 def wanted(args: argparse.Namespace) -> list[str]:
     """Return the fault kinds to inject. Skip unsupported kinds, or raise if one was requested by name."""
-    chosen = args.faults or [kind for kind in ALL if kind not in (*ASKED_FOR, "kill-in-save")]
+    chosen = args.faults or [kind for kind in ALL if kind not in ASKED_FOR]
     no_machines = missing() if set(chosen) & set(PARTITIONS) else ""
     found = []
     for kind in chosen:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from ftkit.checkpoint.store import CheckpointStore
 from ftkit.config import Settings
 from ftkit.etcd.embedded import find_etcd
 from tests.conftest import wait_until
@@ -56,6 +57,19 @@ def test_a_job_loses_nothing_under_injected_faults(tmp_path: Path) -> None:
     again = chaos("--out", tmp_path)
     assert again.returncode == 2
     assert "another run" in again.stderr
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.extended
+@pytest.mark.usefixtures("fork_server")
+def test_a_job_survives_a_kill_while_a_replica_writes_its_share_of_a_checkpoint(tmp_path: Path) -> None:
+    words = ("--groups", 2, "--count", 1, "--calm", 1.5, "--every", 0.5, "--faults", "kill-in-save")
+    done = chaos(*words, "--out", tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert '"phase": "save"' in (tmp_path / "journal" / "chaos.jsonl").read_text()
+    checkpoints = CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()
+    assert checkpoints
+    assert not any(checkpoint.problem for checkpoint in checkpoints)
 
 
 @pytest.mark.slow

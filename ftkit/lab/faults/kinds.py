@@ -144,7 +144,7 @@ PARTITIONS = tuple(name for name in TABLE if name.startswith("part-"))
 
 The hosts are simulated with network namespaces. `netns.missing` tells whether that is possible here.
 """
-_SPECIAL = {*LOCAL, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token", "kill-in-save"}
+_SPECIAL = {*LOCAL, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
 DEFAULT = tuple(name for name in TABLE if name not in _SPECIAL)
 """The faults that a plan contains by default."""
 FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Signals) or "revoke" in n)
