@@ -84,9 +84,22 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """
     spare: bool = False
     """Whether the group is on standby because the quorum already has `max_replicas` members."""
+    checkpoint_error: str = ""
+    """Why the group's last checkpoint has failed."""
     heals_from: tuple[str, ...] = ()
     """The replicas from which this group is currently receiving its state."""
     note: str = ""
+
+
+class CheckpointSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The newest checkpoint of a job. The first three fields are None if there is no checkpoint yet."""
+
+    step: int | None = None
+    time: float | None = None
+    """The Unix time at which the checkpoint was completed."""
+    age_s: float | None = None
+    error: str = ""
+    """Why the last attempt to write a checkpoint has failed, or an empty string."""
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,6 +128,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     broken: tuple[str, ...]
     goodput: Goodput | None = None
     """How the job has used its time, or None before its second step."""
+    checkpoint: CheckpointSummary | None = None
+    """The job's newest checkpoint, or None if the job has no `checkpoint_dir`."""
 
 
 class Report(Summary, frozen=True, kw_only=True):
@@ -205,6 +220,19 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
         requests=tuple(f"{c.what} {c.replica_id}" for _, c in sorted(job.control.items())),
         broken=tuple(job.broken),
         goodput=_goodput(job, state, wall),
+        checkpoint=_checkpoint(job, members, wall),
+    )
+
+
+def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> CheckpointSummary | None:
+    if job.config is None or not job.config.checkpoints:
+        return None
+    newest = job.checkpoint
+    error = next((f"{m.replica_id}: {m.checkpoint_error}" for m in members if m.checkpoint_error), "")
+    if newest is None or newest.step is None:
+        return CheckpointSummary(error=error)
+    return CheckpointSummary(
+        step=newest.step, time=newest.time, age_s=max(0.0, wall - newest.time), error=error
     )
 
 
@@ -398,6 +426,7 @@ def _member(
         phase=stats.phase if job.quorum is None or stats.time >= job.quorum.time else "",
         section=stats.section,
         spare=state == "spare",
+        checkpoint_error=stats.checkpoint_error,
         heals_from=() if heals is None else heals.sources,
         note="; ".join(filter(None, (note, _drift(stats)))),
     )

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from ftkit.core.goodput import describe
-from ftkit.dashboard.report import Member, Report, Summary, remark
+from ftkit.dashboard.report import CheckpointSummary, Member, Report, Summary, remark
 from ftkit.telemetry.logs import plain
 
 TEXT = 400
@@ -88,6 +88,8 @@ def render(report: Report) -> str:
         lines.append(f"  {report.reason}")
     if report.goodput is not None:
         lines.append(f"  {describe(report.goodput)}")
+    if report.checkpoint is not None:
+        lines.append(f"  {newest_checkpoint(report.checkpoint, report.time, local=report.local)}")
     if report.members:
         num = sum(m.live for m in report.members)
         lines.append(
@@ -105,6 +107,13 @@ def render(report: Report) -> str:
         if items:
             lines += ["", f"{title}:", *(f"  {item}" for item in items)]
     return "\n".join(map(plain, lines))
+
+
+def newest_checkpoint(checkpoint: CheckpointSummary, now: float, *, local: bool) -> str:
+    """Describe the newest checkpoint, and the error if the last attempt to write one has failed."""
+    found = f"{'round' if local else 'step'} {checkpoint.step}, {ago(now, checkpoint.time)}"
+    failure = checkpoint.error and f"; the last attempt has failed on {clip(checkpoint.error)}"
+    return f"newest checkpoint: {'none yet' if checkpoint.step is None else found}{failure}"
 
 
 def ago(now: float, when: float | None) -> str:

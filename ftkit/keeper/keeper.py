@@ -147,7 +147,9 @@ class Keeper:
             changed=self._feed_group,
             give_up=self._on_unreachable,
         )
-        self._checkpoints = CheckpointStatus(self._herald, self._core.writer.submit)
+        self._checkpoints = CheckpointStatus(
+            settings, self._core.seen, self._herald, self._core.writer.submit
+        )
         self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
         self._stacks = StackRequests(etcd, self._keys, self._name, settings.group_world_size)
         self._liveness = LivenessMonitor(
@@ -221,6 +223,7 @@ class Keeper:
 
     def _on_handled(self, event: ev.Event) -> None:
         self._stacks.note(event)
+        self._checkpoints.look()
         if isinstance(event, ev.Held) and event.member and not self._is_member:
             self._is_member = True
             self._welcome()
@@ -240,6 +243,7 @@ class Keeper:
                 self._goodput.read(lambda totals: self._soon(self._tell_stored, totals))
             self._speaks = effect.quorum.seats[0].replica_id == self._name
             self._herald.formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.seats))
+            self._checkpoints.offered(effect.quorum)
         elif isinstance(effect, ev.Waiting):
             self._waiting = effect.reason
             self._herald.waits(effect.reason)
@@ -465,6 +469,10 @@ class Keeper:
 
     def _tell_stored(self, totals: Totals) -> None:
         run = self._group.hellos[0].run
+        if (
+            totals.end != "finished"
+        ):  # Replicas that lost their hosts have left no other trace of their steps.
+            self._checkpoints.trained_before(totals.highest)
         self._tell_all(msg.Stored(totals, run.id or str(run.launched or "")))
 
     # -- the group ends ----------------------------------------------------------------------------

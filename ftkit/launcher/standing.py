@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Saved, Trains
+from ftkit.launcher.saving import Saving
 
 PATIENCE_S = 2.0
 """The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
@@ -80,9 +81,7 @@ class Standing:
         self._job = job
         self._groups = {name: _Group(now) for name in names}
         self._first_quorum = 0
-        self._saved: Saved | None = None
-        """The last report of the newest checkpoint, or None if the job writes no checkpoints."""
-        self._save_error = ""
+        self._saving = Saving()
         self._etcd = ""
         """The current etcd error, or an empty string while etcd is usable."""
 
@@ -142,8 +141,7 @@ class Standing:
             return []
         group.joined = True
         if isinstance(news, Saved):
-            self._saved = self._saved if news.error else news
-            self._save_error = news.error
+            self._saving.hear(news)
             return []
         if isinstance(news, Formed):
             group.why, group.was_in_quorum = "", True
@@ -183,8 +181,7 @@ class Standing:
         lines = [f"{name}: training{again} at {group.unit} {step}, after {_duration(now - group.out_since)}"]
         if lost:
             lines.append(
-                f"no remaining group had the state of {group.unit} {known}: a script that loads its "
-                "newest checkpoint resumes from there, and any other script starts from scratch"
+                f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"
             )
         return lines if tell else []
 
@@ -217,6 +214,15 @@ class Standing:
                 group.reported.add(_kind(why))
                 waiting.setdefault(why, []).append(name)
         return lines + [f"{', '.join(names)}: {why}" for why, names in waiting.items()]
+
+    def have_all_left(self) -> bool:
+        """Return True if all groups have left on request, so that none of them has completed training."""
+        return all(self.has_left(name) and not self.has_finished(name) for name in self._groups)
+
+    def saved(self, *, is_complete: bool) -> list[str]:
+        """Return the lines that say whether the last step is in a checkpoint; see `Saving.at_end`."""
+        last = max(self._groups.values(), key=lambda group: group.step or 0)
+        return self._saving.at_end(last.step or 0, last.unit, is_complete=is_complete)
 
     def at_end(self) -> str:
         """Describe how far training had progressed, for the launcher's final message."""

@@ -208,9 +208,13 @@ class Supervisor:
             output.join(1.0)
 
     def _verdict(self) -> int:
+        self._hear()
+        is_stopped = bool(self._signals) or self._standing.have_all_left()
         if self._signals:
-            self._hear()
             self._say(f"stopped by {self._signals[0].name} {self._standing.at_end()}")
+        elif is_stopped:
+            self._say(f"all replica groups have left on request {self._standing.at_end()}")
+        self._say(*self._standing.saved(is_complete=not (is_stopped or self._failed)))
         if not self._failed:
             if self._failed_after and not (self._signals or self._trained_well):
                 name, code = self._failed_after
@@ -219,7 +223,7 @@ class Supervisor:
                     "and no other group has completed the script"
                 )
                 return code
-            if not self._signals:
+            if not is_stopped:
                 num = len(self._groups)
                 self._say(f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well")
             return 0

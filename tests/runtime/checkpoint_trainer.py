@@ -9,12 +9,17 @@ import argparse
 import logging
 import os
 import time
+from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from trainer import run, say
 
 import ftkit
+from ftkit.checkpoint.storage import Storage
+from ftkit.checkpoint.store import CheckpointStore
+from ftkit.errors import StorageError
 
 SAMPLES, BATCH = 96, 12
 
@@ -26,8 +31,34 @@ def build(args: argparse.Namespace) -> tuple[torch.nn.Module, torch.Tensor]:
 
 
 def pace(args: argparse.Namespace, step: int) -> None:
-    """Train slowly after the step `--slow-from`, so that the test can act before the end."""
+    """Train slowly from the step `--slow-from`, and stop at `--hold-at`, so that the test can act."""
     time.sleep(args.period_ms / 1000 * (step >= args.slow_from))
+    while step == args.hold_at:
+        time.sleep(1)
+
+
+def disturb(args: argparse.Namespace) -> None:
+    """Let the disk be full while the file `full` exists, and stall the first write or commit if asked to."""
+    folder, write = Path(args.until).parent, Storage.write
+
+    def write_unless_full(*given: Any, **options: Any) -> None:
+        if (folder / "full").exists():
+            raise StorageError("No space left on device")
+        write(*given, **options)
+
+    Storage.write = write_unless_full
+    replica_id, _, method = args.stall.partition(":")
+    if replica_id == os.environ["FTKIT_REPLICA_ID"]:
+        real = getattr(CheckpointStore, method)
+
+        def stalled(*given: Any, **options: Any) -> Any:
+            say(event="stalled")
+            while not os.path.exists(args.until):
+                time.sleep(0.02)
+            say(event="returned", detail={"allowed": options["allowed"]()})
+            return real(*given, **options)
+
+        setattr(CheckpointStore, method, stalled)
 
 
 def synchronous(args: argparse.Namespace, model: torch.nn.Module, data: torch.Tensor) -> None:
@@ -99,10 +130,13 @@ def main() -> None:
     parser.add_argument("--period-ms", type=float, default=0)
     parser.add_argument("--slow-from", type=int, default=0)
     parser.add_argument("--save-at", type=int, default=-1)
-    parser.add_argument("--until", help="unused; the cluster passes it to every trainer")
+    parser.add_argument("--hold-at", type=int, default=-1)
+    parser.add_argument("--stall", default="", help="replica id and method of the store, as in a:write")
+    parser.add_argument("--until", help="a stalled method continues when this file exists")
     args = parser.parse_args()
-    logging.basicConfig(level=os.environ.get("LOG_LEVEL", "INFO"))
+    logging.basicConfig(level=logging.INFO)
     torch.set_num_threads(1)
+    disturb(args)
     model, data = build(args)
     if args.kind in ("plain", "hsdp"):
         synchronous(args, model, data)

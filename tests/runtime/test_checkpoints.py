@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from ftkit.checkpoint.store import CheckpointStore
+from ftkit.core.model import Policy
+from ftkit.dashboard.job import read
+from ftkit.dashboard.report import Report, report
+from ftkit.dashboard.text import render
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.ports import free_ports
 from tests.runtime.cluster import Cluster, Group
@@ -102,13 +107,15 @@ def test_killing_everything_and_resuming_equals_an_undisturbed_run(run: Job, kin
     )
     expected = run.cluster.wait_end(plain)[0]
 
-    first = run.start(2, "--kind", kind, "--slow-from", 8, "--period-ms", 200, checkpoint_every=3)
-    run.cluster.wait(lambda: max(run.steps(), default=0) >= 9, "a checkpoint", first)
+    first = run.start(
+        2, "--kind", kind, "--hold-at", 20, "--slow-from", 8, "--period-ms", 100, checkpoint_every=3
+    )
+    run.cluster.wait(lambda: max(run.steps(), default=0) >= 3, "a checkpoint", first)
     run.stop(first)
     saved = run.steps()[0]
     run.empty_etcd()
 
-    second = run.start(1 if kind == "hsdp" else 3, "--kind", kind, ranks=3 * (kind == "hsdp"))
+    second = run.start(1, "--kind", kind, ranks=3 * (kind == "hsdp"))
     for end in run.cluster.wait_end(second):
         assert end == {**expected, "weights": pytest.approx(expected["weights"], rel=1e-5, abs=1e-6)}
     assert resumed_at(second) == {saved}
@@ -124,3 +131,130 @@ def test_sigterm_to_all_replicas_loses_no_committed_step(run: Job, kind: str) ->
     assert set(run.stop(groups, signal.SIGTERM)) == {0}
     assert run.steps()[0] >= last_step(groups)
     assert run.steps()[0] == max(event["step"] for group in groups for event in group.events("left"))
+
+
+def status(run: Job) -> Report:
+    with Etcd(EtcdSettings(endpoints=(run.etcd_url,))) as etcd:
+        found = read(etcd, run.cluster.env["FTKIT_JOB"])
+    return report(found, Policy(), now=time.monotonic(), wall=time.time())
+
+
+def test_only_the_last_replica_to_leave_saves_and_the_job_resumes_with_the_old_etcd(run: Job) -> None:
+    groups = run.start(2, *ENDLESS)
+    run.wait_step(groups, 3)
+    assert run.stop(groups[:1], signal.SIGTERM) == [0]
+    run.wait_step(groups[1:], last_step(groups) + 2)
+    assert run.steps() == []
+    assert run.stop(groups[1:], signal.SIGTERM) == [0]
+    saved = last_step(groups)
+    assert run.steps() == [saved]
+    assert f"newest checkpoint: step {saved}, " in render(status(run))
+
+    again = run.start(1, *ENDLESS)
+    run.wait_step(again, saved + 1)
+    assert again[0].commits()[0]["step"] == saved + 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "number"),
+    [
+        ("plain", signal.SIGKILL),
+        pytest.param("plain", signal.SIGTERM, marks=pytest.mark.extended),
+        pytest.param("hsdp", signal.SIGKILL, marks=pytest.mark.extended),
+        pytest.param("diloco", signal.SIGKILL, marks=pytest.mark.extended),
+    ],
+)
+def test_a_job_below_min_replicas_saves_before_it_waits(run: Job, kind: str, number: signal.Signals) -> None:
+    groups = run.start(3, "--kind", kind, *ENDLESS, min_replicas=3)
+    run.wait_step(groups, 3)
+    ranks = len(groups) // 3
+    run.stop(groups[:ranks], number)
+    survivors = groups[ranks:]
+    run.cluster.wait(lambda: run.steps()[:1] == [last_step(survivors)], "a checkpoint", survivors)
+    saved = run.steps()[0]
+
+    replacement = run.start(1, "--kind", kind, *ENDLESS, min_replicas=3)
+    run.wait_step([*survivors, *replacement], saved + 2)
+    assert not resumed_at(replacement)
+
+
+def test_a_replica_that_restarts_into_a_running_job_does_not_use_storage(run: Job) -> None:
+    """Its directory cannot be read at all, so any attempt to resume would be an error."""
+    groups = run.start(2, *ENDLESS)
+    run.wait_step(groups, 3)
+    run.stop(groups[:1])
+    unreadable = run.cluster.folder / "loop"
+    unreadable.symlink_to(unreadable)
+    restarted = run.start(1, *ENDLESS, checkpoint_dir=unreadable)
+    run.wait_step(restarted, last_step(groups) + 2)
+    assert restarted[0].events("healed")
+    assert "checkpoint" not in restarted[0].stderr()
+
+
+def test_the_survivors_take_the_next_checkpoint_when_a_writer_dies(run: Job) -> None:
+    groups = run.start(
+        2, *ENDLESS, "--stall", "trainer-0:write", checkpoint_every=10**6, checkpoint_interval=0.2
+    )
+    run.cluster.wait(lambda: groups[0].events("stalled"), "a write", groups)
+    run.wait_step(groups, last_step(groups) + 5)
+    assert run.steps() == []
+    run.stop(groups[:1])
+    run.cluster.wait(lambda: len(run.steps()) > 1, "checkpoints", groups[1:])
+
+
+def test_an_excluded_replica_neither_commits_nor_deletes(run: Job) -> None:
+    """The first replica has all receipts when it is suspended, and continues after its peer has moved on."""
+    settings = {"checkpoint_every": 5, "checkpoint_keep": 0, "freeze_grace": 0.3, "max_replicas": 2}
+    groups = run.start(2, *ENDLESS, "--stall", "trainer-0:commit", **settings)
+    run.cluster.wait(lambda: groups[0].events("stalled"), "a commit", groups)
+    groups[0].signal(signal.SIGSTOP)
+    run.cluster.wait(lambda: run.steps(), "a checkpoint of the other replica", groups)
+    run.cluster.start("trainer-2", *ENDLESS, **settings)  # It takes the free place.
+    run.wait_step(run.cluster.groups[-1:], 1)
+    groups[0].signal(signal.SIGCONT)
+    run.cluster.until.touch()
+    run.cluster.wait(lambda: groups[0].events("returned"), "the end of the commit", groups)
+    assert groups[0].events("returned")[0]["detail"] == {"allowed": False}
+    assert 5 not in run.steps()
+
+
+def test_a_second_job_in_the_directory_is_refused_and_the_first_continues(run: Job) -> None:
+    """Both jobs have the same name, so only the renewals of the first one tell it from a stopped job."""
+    groups = run.start(1, *ENDLESS, checkpoint_every=5)
+    run.cluster.wait(lambda: run.steps(), "a checkpoint", groups)
+    second = run.start(1, *ENDLESS, alone=1)
+    run.wait_exit(second)
+    assert errors(second) == ["CheckpointDirInUse"]
+    saved = run.steps()[0]
+    run.cluster.wait(lambda: run.steps()[0] > saved, "another checkpoint", groups)
+
+
+def test_a_storage_failure_shows_in_the_status_and_does_not_stop_training(run: Job) -> None:
+    groups = run.start(2, *ENDLESS, checkpoint_every=5)
+    run.cluster.wait(lambda: run.steps(), "a checkpoint", groups)
+    (run.cluster.folder / "full").touch()
+    run.cluster.wait(lambda: "No space left" in status(run).checkpoint.error, "the error", groups)
+    kept = run.steps()
+    run.wait_step(groups, last_step(groups) + 20)
+    assert run.steps()[0] in (kept[0], kept[0] + 5)
+    (run.cluster.folder / "full").unlink()
+    run.cluster.wait(lambda: run.steps()[0] > kept[0] + 5, "another checkpoint", groups)
+    run.cluster.wait(lambda: not status(run).checkpoint.error, "the error to be cleared", groups)
+
+
+def test_all_replicas_share_a_requested_checkpoint_of_exactly_that_step(run: Job) -> None:
+    groups = run.start(2, "--epochs", 1, "--save-at", 3)
+    run.cluster.wait_end(groups)
+    assert [row["saved"] for group in groups for row in group.rows() if "saved" in row] == [True, True]
+    assert run.steps() == [8, 3]
+    assert len(run.store.checkpoints()[1].manifest.shards) == 2
+
+
+def test_a_job_without_checkpoint_dir_says_that_it_has_lost_its_state(run: Job) -> None:
+    first = run.start(1, *ENDLESS, checkpoint_dir="")
+    run.wait_step(first, 3)
+    run.stop(first)
+    second = run.start(1, *ENDLESS, checkpoint_dir="")
+    run.cluster.wait(lambda: "ALL TRAINING STATE IS LOST" in second[0].stderr(), "the warning", second)
+    assert "checkpoint_dir" in second[0].stderr()
+    assert "LOST" not in first[0].stderr()

@@ -285,4 +285,4 @@ class Checkpointer:
         """Stop the background threads."""
         self._saver.stop()
         self._saver.wait(self._settings.timeout)
-        self._claim.close()
+        self._claim.close(release=len(self._quorums.members()) == 1)

@@ -120,11 +120,10 @@ class Claim:
     def _run(self) -> None:
         while not self._closed:
             self._wake.clear()
-            self._renew_if_member(time.time())
+            self._renew_if(self._renews, time.time())
             self._wake.wait(RENEW_S)
 
-    def _renew_if_member(self, at: float) -> None:
-        is_member = self._renews
+    def _renew_if(self, is_member: Callable[[], bool] | None, at: float) -> None:
         try:
             if is_member is not None:
                 self.check()
@@ -139,6 +138,6 @@ class Claim:
         self._wake.set()
         if self._thread is not None:
             self._thread.join(RENEW_S)
-        if release:
-            self._renew_if_member(0.0)
+        if release and self._renews is not None:
+            self._renew_if(lambda: True, 0.0)
         self._renews = None

@@ -1,0 +1,51 @@
+"""Tell the user of `ftkit launch` which steps are stored in a checkpoint. This module does no I/O."""
+
+from __future__ import annotations
+
+from ftkit.keeper.news import Saved
+
+
+class Saving:
+    """What the launched replica groups have reported about checkpoints."""
+
+    def __init__(self) -> None:
+        self._is_on = False
+        self._step: int | None = None
+        self._error = ""
+
+    def hear(self, news: Saved) -> None:
+        """Process one report."""
+        self._is_on = True
+        if news.step is not None:
+            self._step, self._error = news.step, ""
+        self._error = news.error or self._error
+
+    def after_loss(self) -> str:
+        """Describe how training continues after all replicas have lost their state."""
+        if not self._is_on:
+            return (
+                "a script that loads its own checkpoint resumes from there, and any other script starts from "
+                "scratch. Pass --checkpoint-dir to resume automatically"
+            )
+        if self._step is None:
+            return "there was no checkpoint yet, so training starts from scratch"
+        return "training resumes from the newest checkpoint"
+
+    def at_end(self, step: int, unit: str, *, is_complete: bool) -> list[str]:
+        """Return the lines that say whether the last committed step is stored.
+
+        `is_complete` means that the groups have ended on their own, and not because they were asked to.
+        """
+        if not self._is_on:
+            advice = "ftkit has written no checkpoint, because checkpoint_dir (--checkpoint-dir) is not set"
+            return [] if is_complete or not step else [advice]
+        if self._step is not None and self._step >= step:
+            return [f"the checkpoint of {unit} {self._step} is saved"]
+        if not step:
+            return []
+        newest = "no checkpoint" if self._step is None else f"the checkpoint of {unit} {self._step}"
+        why = f"it could not be saved ({self._error})" if self._error else "no group here has saved it"
+        return [
+            f"{unit} {step} is lost unless replicas elsewhere continue the job, because {why}; a restart "
+            f"would find {newest}"
+        ]

@@ -1,0 +1,213 @@
+"""Tests in one process of what a checkpoint contains, and of resuming from directories in a bad state."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+
+import ftkit
+from ftkit.checkpoint.store import CheckpointStore
+from ftkit.errors import CheckpointDirInUse, CheckpointMismatch, ConfigError, NoUsableCheckpoint, StorageError
+from ftkit.runtime.checkpoints.staging import Staging
+
+Hook = Callable[[ftkit.Manager, torch.nn.Module], object]
+
+
+def nothing(*_: object) -> None:
+    pass
+
+
+def build(width: int = 4) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(width, width), torch.nn.BatchNorm1d(width))
+    return model, torch.optim.AdamW(model.parameters(), lr=0.1)
+
+
+def backward(model: torch.nn.Module, step: int, width: int = 4) -> None:
+    batch = torch.randn(4, width, generator=torch.Generator().manual_seed(step))
+    (model(batch) - batch).square().mean().backward()
+
+
+def plain_torch(steps: int) -> dict[str, torch.Tensor]:
+    model, optimizer = build()
+    for step in range(steps):
+        optimizer.zero_grad()
+        backward(model, step)
+        optimizer.step()
+    return model.state_dict()
+
+
+def train(
+    folder: Path | str | None,
+    steps: int,
+    *,
+    width: int = 4,
+    within: Hook = nothing,
+    after: Hook = nothing,
+    **settings: object,
+) -> dict[str, torch.Tensor]:
+    model, inner = build(width)
+    state = {"model": model, "optimizer": inner}
+    with ftkit.Manager(state=state, alone=True, checkpoint_dir=folder, **settings) as manager:
+        net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, inner)
+        while manager.current_step() < steps:
+            step = optimizer.zero_grad()
+            within(manager, model)
+            backward(net, step, width)
+            optimizer.step()
+            after(manager, model)
+    return model.state_dict()
+
+
+def stored(folder: Path) -> list[int]:
+    return [one.step for one in CheckpointStore(folder).checkpoints()]
+
+
+def damage(folder: Path, step: int) -> None:
+    (shard,) = folder.glob(f"step-{step:09}-*/*.safetensors")
+    data = shard.read_bytes()
+    shard.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+
+
+def test_a_finished_job_stays_unchanged_and_can_be_trained_longer(tmp_path: Path) -> None:
+    for steps in (3, 3, 5):
+        torch.testing.assert_close(train(tmp_path, steps), plain_torch(steps), rtol=0, atol=0)
+    assert stored(tmp_path) == [5, 3]
+
+
+def test_a_damaged_checkpoint_is_skipped_with_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    train(tmp_path, 2)
+    train(tmp_path, 4)
+    damage(tmp_path, 4)
+    caplog.clear()
+    torch.testing.assert_close(train(tmp_path, 6), plain_torch(6), rtol=0, atol=0)
+    assert "falling back to the previous checkpoint" in caplog.text
+    assert "resumed at step 2" in caplog.text
+
+
+def test_training_never_starts_over_checkpoints_that_it_cannot_use(tmp_path: Path) -> None:
+    train(tmp_path, 2)
+    with pytest.raises(CheckpointMismatch, match=r"\[5, 5\].* here, .*\[4, 4\].* in the checkpoint"):
+        train(tmp_path, 4, width=5)
+    with pytest.raises(CheckpointDirInUse, match="set the job name to 'default'"):
+        train(tmp_path, 4, job="other")
+    damage(tmp_path, 2)
+    with pytest.raises(NoUsableCheckpoint):
+        train(tmp_path, 4)
+    assert stored(tmp_path) == [2]
+
+
+def test_a_directory_that_cannot_be_listed_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
+    (tmp_path / "loop").symlink_to(tmp_path / "loop")
+    with pytest.raises(StorageError):
+        train(tmp_path / "loop", 1)
+
+
+def test_a_crash_saves_nothing_but_an_exit_does(tmp_path: Path) -> None:
+    def stop(error: BaseException) -> Hook:
+        def hook(manager: ftkit.Manager, _: object) -> None:
+            if manager.current_step() == 2:
+                raise error
+
+        return hook
+
+    with pytest.raises(ZeroDivisionError):
+        train(tmp_path, 4, after=stop(ZeroDivisionError()))
+    assert stored(tmp_path) == []
+    with pytest.raises(SystemExit):
+        train(tmp_path, 4, after=stop(SystemExit(0)))
+    assert stored(tmp_path) == [2]
+    torch.testing.assert_close(train(tmp_path, 4), plain_torch(4), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("wait", "expected"), [(True, 2), (False, 3)])
+def test_save_checkpoint_stores_this_step_or_the_next(tmp_path: Path, wait: bool, expected: int) -> None:
+    def save(manager: ftkit.Manager, _: object) -> None:
+        if manager.current_step() == 2:
+            assert manager.save_checkpoint(wait=wait) == wait
+            assert stored(tmp_path) == [2] * wait
+
+    train(tmp_path, 5, after=save)
+    assert stored(tmp_path) == [5, expected]
+
+
+def test_settings_that_need_a_directory_name_it() -> None:
+    with pytest.raises(ConfigError, match="checkpoint_every is set, but checkpoint_dir is not"):
+        train(None, 1, checkpoint_every=5)
+    with pytest.raises(ConfigError, match="checkpoint_dir"):
+        train(None, 1, after=lambda manager, _: manager.save_checkpoint())
+
+
+def test_a_state_that_cannot_be_stored_is_refused_before_the_first_step(tmp_path: Path) -> None:
+    callbacks = {"state_dict": lambda: {"f": print}, "load_state_dict": nothing}
+    with pytest.raises(ConfigError, match="cannot be written to a checkpoint"):  # noqa: SIM117
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path, **callbacks) as manager:
+            manager.start_step()
+
+
+@pytest.mark.parametrize(("own_step", "expected"), [(2, 3), (7, 7)])
+def test_the_later_of_the_scripts_own_checkpoint_and_ours_wins(
+    tmp_path: Path, own_step: int, expected: int
+) -> None:
+    train(tmp_path, 3)
+    model, optimizer = build()
+    with ftkit.Manager(
+        state={"model": model, "optimizer": optimizer}, alone=True, checkpoint_dir=tmp_path
+    ) as manager:
+        ftkit.DistributedDataParallel(manager, model)
+        manager.load_state_dict({"step": own_step})
+        assert manager.start_step() == expected
+        while not manager.should_commit():
+            manager.start_step()
+    assert stored(tmp_path)[0] == expected + 1
+
+
+def test_each_training_of_a_script_has_its_own_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FTKIT_CHECKPOINT_DIR", str(tmp_path))
+    train(None, 2, job=tmp_path.name)
+    train(None, 1, job=tmp_path.name, width=5)
+    assert (stored(tmp_path), stored(tmp_path / "training-2")) == ([2], [1])
+
+
+@pytest.mark.parametrize("changes", ["nothing", "parameter", "data"])
+def test_a_background_copy_holds_the_state_from_the_start_of_its_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, changes: str
+) -> None:
+    """The copy is held back until the script has changed its weights within the step."""
+    caplog.set_level(logging.INFO)
+    changed, finish, seen = threading.Event(), Staging.finish, {}
+    monkeypatch.setattr(Staging, "finish", lambda self: changed.wait() and finish(self))
+
+    def within(manager: ftkit.Manager, model: torch.nn.Module) -> None:
+        seen[manager.current_step()] = {name: value.clone() for name, value in model.state_dict().items()}
+        with torch.no_grad():
+            if changes != "nothing":
+                (model[0].weight.data if changes == "data" else model[0].weight).mul_(0.5)
+        changed.set()
+        if stored(tmp_path):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        train(
+            tmp_path,
+            10**6,
+            width=256,
+            within=within,
+            after=lambda *_: changed.clear(),
+            checkpoint_every=2,
+        )
+    store = CheckpointStore(tmp_path)
+    for checkpoint in store.checkpoints():
+        torch.testing.assert_close(
+            store.read(checkpoint)["user"]["model"], seen[checkpoint.step], rtol=0, atol=0
+        )
+    assert ("changed within a step" in caplog.text) == (changes != "nothing")
