@@ -64,6 +64,7 @@ class Runner:
                     kill(process)
                     process.wait()
                 self._guardian.end()
+            self._carry_out(self._standing.goodput())
             code, why = self._machine.outcome.verdict()
             self._say(f"{self._name}: {why}; exiting with code {code}")
         return code

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from ftkit.core.goodput import Totals, describe
 from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Saved, Trains
 from ftkit.launcher.saving import Saving
 
@@ -81,6 +82,8 @@ class Standing:
         self._job = job
         self._groups = {name: _Group(now) for name in names}
         self._first_quorum = 0
+        self._totals: Totals | None = None
+        """The latest goodput totals that an exiting group has reported."""
         self._saving = Saving()
         self._etcd = ""
         """The current etcd error, or an empty string while etcd is usable."""
@@ -151,6 +154,8 @@ class Standing:
             return self._trains(news.group, group, news.step, now)
         if isinstance(news, Ends):
             group.step, group.end = news.step or group.step, news
+            known = [totals for totals in (self._totals, news.totals) if totals is not None]
+            self._totals = max(known, key=lambda totals: totals.time, default=None)
             group.overdue_at = now + LEFT_S if news.asked else math.inf
             return []
         if group.trains:
@@ -223,6 +228,10 @@ class Standing:
         """Return the lines that say whether the last step is in a checkpoint; see `Saving.at_end`."""
         last = max(self._groups.values(), key=lambda group: group.step or 0)
         return self._saving.at_end(last.step or 0, last.unit, is_complete=is_complete)
+
+    def goodput(self) -> list[str]:
+        """Return the line that says how the job has used its time, if any group has reported that."""
+        return [] if self._totals is None else [describe(self._totals.goodput())]
 
     def at_end(self) -> str:
         """Describe how far training had progressed, for the launcher's final message."""

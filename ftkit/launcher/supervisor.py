@@ -209,6 +209,7 @@ class Supervisor:
 
     def _verdict(self) -> int:
         self._hear()
+        self._say(*self._standing.goodput())
         is_stopped = bool(self._signals) or self._standing.have_all_left()
         if self._signals:
             self._say(f"stopped by {self._signals[0].name} {self._standing.at_end()}")

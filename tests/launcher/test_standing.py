@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ftkit.core.goodput import Totals
 from ftkit.keeper.news import Ends, EtcdAnswers, Formed, Trains, Waits
 from ftkit.launcher.standing import PATIENCE_S, SETTLED_S, Standing
 
@@ -39,6 +40,15 @@ def test_a_rejoined_group_is_reported_with_its_downtime() -> None:
     assert not standing.hear(Formed("a", 3, 2, ("a", "b")), 128.0)
     assert standing.hear(Trains("a", 789), 129.0) == ["a: training again at step 789, after 29 s"]
     assert not standing.hear(Trains("b", 789), 129.0), "b has never been away"
+
+
+def test_the_summary_has_the_latest_goodput_that_any_group_reported() -> None:
+    standing = begun("a", "b", "c")
+    assert not standing.goodput()
+    standing.hear(Ends("a", 90, totals=Totals(productive_s=90, lost_s={"joins": 10}, time=100.0)), 100.0)
+    standing.hear(Ends("b", 50, totals=Totals(productive_s=50, time=50.0)), 101.0)  # It was suspended.
+    standing.hear(Ends("c", 0), 102.0)
+    assert standing.goodput() == ["goodput 90.0 % of 100.0 s; lost to joins 10.0 s"]
 
 
 def test_local_training_is_reported_in_rounds() -> None:
