@@ -5,8 +5,8 @@
 #SBATCH --time=24:00:00 --signal=TERM@120 --requeue --open-mode=append
 
 export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
-export FTKIT_JOB=llm-$SLURM_ARRAY_JOB_ID
-export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints  # All nodes must share this folder.
+export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the newest checkpoint.
+export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
 
 # Some versions of srun do not inherit --cpus-per-task.
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" ftkit run --nproc-per-node "$SLURM_GPUS_ON_NODE" -- "$@"

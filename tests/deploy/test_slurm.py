@@ -118,6 +118,12 @@ def test_each_task_of_the_array_fails_and_returns_alone(slurm):
     training.finish(1)
     assert slurm.result(1) == ("COMPLETED", "0:0", 1)
 
+    final = training.steps(1)[-1][1]
+    training.finish(1)
+    slurm.submit("slurm.sbatch", "--array=3")
+    assert slurm.result(3) == ("COMPLETED", "0:0", 0)
+    assert training.steps(3)[0][1] == final + 1, "a new submission resumes from the checkpoint"
+
 
 def test_a_group_on_two_nodes_fails_and_returns_as_a_whole(slurm):
     training = Training(slurm.sandbox)
