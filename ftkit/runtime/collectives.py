@@ -245,24 +245,21 @@ class Collectives:
         """
         waiting = self.timer.begin_wait()
         try:
-            self._enqueue(call)
+            with self.lock:
+                self.num_begun += 1
+                if self.failed:
+                    call.hand_out()
+                else:
+                    self._calls.append(call)
+                    if not self.paused:
+                        self._start(call)
+                    elif call.tensor.is_cuda:  # it will start from another thread, hence on another stream
+                        call.filled = torch.cuda.current_stream(call.tensor.device).record_event()
             if call.last:
                 self._collect_held()
         finally:
             self.timer.end_wait(waiting)
         return call
-
-    def _enqueue(self, call: Collective) -> None:
-        with self.lock:
-            self.num_begun += 1
-            if self.failed:
-                call.hand_out()
-            else:
-                self._calls.append(call)
-                if not self.paused:
-                    self._start(call)
-                elif call.tensor.is_cuda:  # it will start from another thread, hence on another stream
-                    call.filled = torch.cuda.current_stream(call.tensor.device).record_event()
 
     def collect(self, calls: list[Collective]) -> None:
         """Wait for the given all-reduces and release their results; failures go to `on_error`."""

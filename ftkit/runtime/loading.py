@@ -46,6 +46,6 @@ def _wrap() -> None:
         try:
             return fetch(self)
         finally:
-            timer.resume(before)
+            timer.switch(before)
 
     iterator.__next__ = timed

@@ -53,10 +53,14 @@ class Meter:
         self._rank_share = 0.0
         """This replica group's share of all ranks in the quorum."""
         self._channel: object = None
-        self._num_votes = 0
-        """The number of votes on `_channel`, which is the same on all members."""
+        self._votes_left = 0
+        """The number of votes on `_channel` until the next exchange. It is the same on all members."""
         self._is_agreed = False
         """Whether the totals are the job's. After a heal, they are outdated until the next exchange."""
+        self._uncounted: list[tuple[list[float], Sequence[int]]] = []
+        """The times of the latest steps and of their slowest ranks, which the totals do not include yet."""
+        self._step = 0
+        """The number of the last step that the totals include."""
         self._committed = self._steps = 0
         self._data_s = self._compute_s = self._wait_s = self._recovery_s = 0.0
         self._committed_at = self._report_at = 0.0
@@ -70,6 +74,7 @@ class Meter:
         """Return how the job has used its time, or None if this replica does not know that yet."""
         if not self._is_agreed or self._quorum is None:
             return None
+        self._catch_up()
         committed_at = time.time() - (time.monotonic() - self._committed_at)
         return self._ledger.totals(self._quorum.id, self._stored_run(), committed_at)
 
@@ -84,10 +89,12 @@ class Meter:
         quorums = self._quorums
         votes = quorums.connections.votes
         if votes is not self._channel:
-            self._channel, self._num_votes = votes, 0
-        self._num_votes = num = self._num_votes + 1
-        if num % WINDOW != _FIRST_EXCHANGE and (self._inner is None or num < _FIRST_EXCHANGE):
+            self._channel, self._votes_left = votes, _FIRST_EXCHANGE
+        self._votes_left -= 1
+        if self._votes_left:
             return []
+        self._votes_left = WINDOW if self._inner is None else 1
+        self._catch_up()
         quorum, plan = quorums.rank.quorum, quorums.rank.plan
         assert quorum is not None, "a vote needs a quorum"
         assert plan is not None, "the rendezvous has made a plan"
@@ -111,20 +118,41 @@ class Meter:
         `sent` is the result of `ballot`. `reduced` and `of_group` are the all-reduced results of `ballot` and
         of `group_words`.
         """
-        rank, inner = self._quorums.rank, self._inner
+        rank, inner, timer = self._quorums.rank, self._inner, self._timer
         quorum, previous, self._change = rank.quorum, self._change, None
+        if inner is None and quorum is self._quorum and not sent:
+            # Counting several ordinary steps at once is cheaper, because the code is then in the CPU's cache.
+            self._uncounted.append((timer.take(), of_group))
+            self._committed_at = timer.since
+            if timer.since >= self._report_at:
+                self._report()
+            return
         assert quorum is not None, "a step was voted on"
+        self._catch_up()
         if quorum is not self._quorum:
             self._enter(quorum)
         elif sent:
             self._exchange(sent, reduced, quorum)
-        change, size = self._change, 1
+        self._step, self._committed_at = rank.version.step, time.monotonic()
         if inner is None:
-            spent, now = self._timer.take(), self._timer.since
+            self._count(timer.take(), of_group, self._change)
         else:  # The wait for a round ends after that round's vote, so it is counted with the next round.
-            size, change, now = len(inner), change or previous, time.monotonic()
-            steps = [inner.popleft() for _ in range(size)]
+            steps = [inner.popleft() for _ in range(len(inner))]
             spent = [sum(step[use] for step in steps) for use in Use]
+            self._count(spent, of_group, self._change or previous, len(steps))
+        if self._committed_at >= self._report_at:
+            self._report()
+
+    def _catch_up(self) -> None:
+        uncounted, self._uncounted = self._uncounted, []
+        for spent, of_group in uncounted:
+            self._count(spent, of_group, None)
+
+    def _count(
+        self, spent: list[float], of_group: Sequence[int], change: Disruption | None, size: int = 1
+    ) -> None:
+        """Add the step after `_step` to all totals. `size` is its number of optimizer steps."""
+        self._step += 1
         data_s, compute_s, wait_s, checkpoint_s, quorum_s, regroup_s, discarded_s = spent
         work_s, recovery_s = data_s + compute_s + wait_s, quorum_s + regroup_s + discarded_s
         if of_group:  # A group is as slow as its slowest rank.
@@ -136,9 +164,9 @@ class Meter:
             hidden_s = self._quorums.take_salvage_wait()
             change = Disruption(failed or discarded_s > 0, joined, quorum_s, regroup_s, discarded_s, hidden_s)
             self._report_at = 0.0
-        elif inner is None:
+        elif self._inner is None:
             self._own.add(data_s + compute_s, data_s, work_s)
-        if lost_s := self._ledger.add(rank.version.step + 1, work_s, checkpoint_s, change, size):
+        if lost_s := self._ledger.add(self._step, work_s, checkpoint_s, change, size):
             lost_s = min(lost_s, wait_s)  # The replica has waited for a failed or a new peer.
         if not self._ledger.is_open and (stored := self._quorums.mailbox.stored) is not None:
             self._ledger.open(stored.totals, stored.run, time.time())
@@ -148,9 +176,6 @@ class Meter:
         self._compute_s += compute_s
         self._wait_s += wait_s - lost_s
         self._recovery_s += recovery_s + lost_s
-        self._committed_at = now
-        if now >= self._report_at:
-            self._report()
 
     def discard(self) -> None:
         """Count an attempt that was not committed. A failed round does not interrupt local training."""
@@ -187,6 +212,8 @@ class Meter:
         window = read_window(reduced[NUM_WORDS:], quorum.seats)
         if window is None:
             return
+        if not window.summaries and self._inner is None:  # Frequent exchanges would slow such short steps.
+            self._votes_left = 2 * WINDOW
         self._own, detector, before = OwnTimes(), self._detector, self._detector.named
         detector.add(window)
         if detector.named is not before:
@@ -210,6 +237,7 @@ class Meter:
             logger.warning("%s %s", name, text % found)
 
     def _report(self) -> None:
+        self._catch_up()
         self._report_at = self._committed_at + REPORT_S
         if self._settings.group_rank == 0 and self._steps:
             named = self._detector.named.items()

@@ -1,7 +1,7 @@
 """Measure what the training thread spends its time on.
 
 The timer reads only the host's clock, and never synchronizes with a device. Its methods run several times in
-every step, so they do little more than one clock read and one addition.
+every step, so each does little more than one clock read and one addition, without calling another method.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Use(enum.IntEnum):
     """The thread was working on a step that was then not committed."""
 
 
-_DATA, _COMPUTE, _WAIT, _CHECKPOINT, _, _, _DISCARDED = map(int, Use)  # Plain integers are faster.
+_DATA, _COMPUTE, _WAIT, *_, _DISCARDED = map(int, Use)  # Plain integers are faster.
 _NOTHING = [0.0] * len(Use)
 
 
@@ -68,23 +68,26 @@ class StepTimer:
         self._use, self.since = use, now
         return before
 
-    def resume(self, before: int) -> None:
-        """Return to the use that `switch` has returned."""
-        self.switch(_COMPUTE if before == _WAIT else before)  # The wait may have been another thread's.
-
     def begin_wait(self) -> int | None:
         """Record that a collective begins. Pass the result to `end_wait`.
 
-        Autograd's threads may call this too, because the training thread is blocked while they run.
+        A collective that is part of a checkpoint or of a recovery does not count as a wait. Autograd's
+        threads may call this too, because the training thread is blocked while they run.
         """
-        if self._use in (_WAIT, _CHECKPOINT) or self._ignores_waits:
+        before = self._use
+        if before > _COMPUTE or self._ignores_waits:
             return None
-        return self.switch(_WAIT)
+        now = monotonic()
+        self._spent[before] += now - self.since
+        self._use, self.since = _WAIT, now
+        return before
 
     def end_wait(self, before: int | None) -> None:
         """Record that the collective has ended."""
         if before is not None and self._use == _WAIT:
-            self.switch(before)
+            now = monotonic()
+            self._spent[_WAIT] += now - self.since
+            self._use, self.since = before, now
 
     @contextmanager
     def spend(self, use: Use) -> Iterator[None]:
@@ -97,7 +100,7 @@ class StepTimer:
         try:
             yield
         finally:
-            self.resume(before)
+            self.switch(before)
             if gap_from is not None and gap_from == self._gap_from:  # The block is not part of the gap.
                 self._gap_from = gap_from + self._compute_s() - compute_s
 
@@ -106,7 +109,8 @@ class StepTimer:
 
     def open_gap(self) -> None:
         """Record that the script may fetch a batch next."""
-        self._gap_from = self._compute_s()
+        if self._use == _COMPUTE:
+            self._gap_from = self._spent[_COMPUTE] + (monotonic() - self.since)
 
     def close_gap(self) -> None:
         """Record that the script has its batch."""
@@ -120,9 +124,12 @@ class StepTimer:
         return (data_s, compute_s) if data_s else (self._gaps_s, compute_s - self._gaps_s)
 
     def take(self) -> list[float]:
-        """Return the seconds of each use since the previous call."""
-        self.switch(self._use)
-        spent, self._spent = self._spent, _NOTHING.copy()
+        """Return the seconds of each use since the previous call, and end the wait for the commit vote."""
+        now, spent = monotonic(), self._spent
+        spent[self._use] += now - self.since
+        self._spent, self.since = _NOTHING.copy(), now
+        if self._use == _WAIT:
+            self._use = _COMPUTE
         if not spent[_DATA]:
             spent[_DATA] = self._gaps_s
             spent[_COMPUTE] -= self._gaps_s
