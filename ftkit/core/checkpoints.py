@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from ftkit.core.model import Seat
+from ftkit.core.model import FRESH, Quorum, Seat, Version
 from ftkit.core.quorum import View, is_live
 
 RETRY_S = 60.0
@@ -99,3 +99,34 @@ def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
         later = None
     kept = None if later is None else {seat[:2] for seat in later.seats}
     return [seat.replica_id for seat in seats if is_live(view, seat) and (kept is None or seat[:2] in kept)]
+
+
+def is_proven(*, remains: bool, known_age_s: float, lease_ttl: float, is_last: bool) -> bool:
+    """Return whether a replica that may still commit steps (I3) may also commit or delete a checkpoint (C2).
+
+    `remains` is the answer of `remaining`. `known_age_s` is the time since etcd or a commit vote last showed
+    that the replica is a member. Its peers cannot replace it without its knowledge within one lease.
+    `is_last` means that no peer is left to replace it, except through a takeover.
+    """
+    return remains and (is_last or known_age_s < lease_ttl)
+
+
+def has_no_state(version: Version, token: int) -> bool:
+    """Return whether no member of a quorum has trained since the job was started.
+
+    `version` is the members' newest version, and `token` is their highest token for the directory.
+    """
+    return version <= FRESH or not token
+
+
+def may_be_outdated(quorum: Quorum, version: Version) -> bool:
+    """Return whether other replicas may have trained since `version`, the newest state in `quorum`."""
+    return not quorum.after and quorum.id > version.epoch + 1
+
+
+def is_newer(stored: Version, version: Version) -> bool:
+    """Return whether members that hold `version` should load the checkpoint `stored` (C3).
+
+    One step is not worth a resume, because the members have then missed only the result of a vote.
+    """
+    return stored > version and stored.step > version.step + 1

@@ -9,20 +9,20 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import FIELDS, is_set
-from ftkit.core.checkpoints import Schedule
+from ftkit.core.checkpoints import Schedule, has_no_state, may_be_outdated
 from ftkit.core.model import BROKEN, Quorum, Record
 from ftkit.core.rank import Phase
-from ftkit.errors import Aborted, CheckpointError, ConfigError, GroupError
+from ftkit.errors import Aborted, CheckpointError, ConfigError, FtkitError, GroupError
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.membership import Membership
-from ftkit.runtime.checkpoints.resume import Resumer, has_no_state
+from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.connections import first_line
 from ftkit.runtime.quorums import Quorums
@@ -103,7 +103,10 @@ class Checkpointer:
     @property
     def is_unsaved(self) -> bool:
         """Whether this replica would save its state before it waits for more replicas."""
-        return self._claim.token > 0 and self._rank.version not in (self._saver.saved, self._tried)
+        version = self._rank.version  # A replica without a state must not keep its peers from saving.
+        return self._claim.token > 0 and (
+            version == BROKEN or version not in (self._saver.saved, self._tried)
+        )
 
     @property
     def is_owed(self) -> bool:
@@ -126,8 +129,7 @@ class Checkpointer:
         self.contents.cuts = {name: record.cut for name, record in records.items()}
         if self.contents.layout is None:
             self.contents.layout = self._registry.parameter_layout()
-        may_have_missed = not quorum.after and quorum.id > plan.version.epoch + 1
-        self._looks = has_no_state(plan.version, self._claim.token) or may_have_missed
+        self._looks = has_no_state(plan.version, self._claim.token) or may_be_outdated(quorum, plan.version)
         self._saves = bool(unsaved) and len(quorum.seats) < self._settings.min_replicas
         self._saves = self._saves and quorum.finished_at is None
         self._keep_claim()
@@ -221,6 +223,7 @@ class Checkpointer:
     def ballot(self) -> list[int]:
         """Return this rank's values for the commit vote."""
         now = self._voting_since = time.monotonic()
+        self._saver.check_duration(now)
         busy = self._saver.is_busy  # The thread sets `has_failed` before it ends.
         return self.schedule.ballot(
             self._rank.version.step + 1, now, busy=busy, failed=self._saver.has_failed
@@ -254,6 +257,11 @@ class Checkpointer:
                 if not saver.save(reason):
                     return False
             except GroupError as error:
+                if reason is Reason.REQUESTED:
+                    raise FtkitError(
+                        "save_checkpoint() failed, because another rank of this replica group has exited or "
+                        "did not call it. Call it on all ranks, without checking is_checkpoint_writer()"
+                    ) from error
                 logger.warning("no checkpoint was written, because a rank has exited: %s", first_line(error))
                 return False
         self._requested = rank.version if reason is Reason.REQUESTED else BROKEN
@@ -272,6 +280,8 @@ class Checkpointer:
             self._wait_for_successors(quorum)
         is_saved = self.save(Reason.FINAL if ended else Reason.EXIT)
         self._claim.close(release=is_saved)
+        with suppress(GroupError):  # The keeper expects all ranks to leave at the same time.
+            self._quorums.connections.agree([0], timeout_s=self._settings.timeout)
 
     def _wait_for_successors(self, quorum: Quorum) -> None:
         until = time.monotonic() + HAND_OVER_S

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Sequence
 
+from ftkit.core.checkpoints import is_proven
 from ftkit.core.model import Quorum, Seat
 from ftkit.keeper import messages as msg
 from ftkit.runtime.quorums import Quorums
@@ -47,15 +48,16 @@ class Membership:
         return [seat for seat in seats if answer is None or seat.replica_id in answer.names]
 
     def is_proven(self, quorum: Quorum, *, is_last: bool) -> bool:
-        """Return whether this replica is certainly still a member, having been one in `quorum` (C2).
+        """Return whether this replica, a member of `quorum`, is certainly still in the job (C2).
 
-        The keeper's view of etcd is the proof if it is younger than a lease. While etcd is unavailable, a
-        recent commit vote is a proof too. `is_last` means that no other member of `quorum` will train again.
-        Only a takeover could then replace this replica, and the limit for committing steps applies (I3).
+        `is_last` means that no other member of `quorum` will train again.
         """
         settings = self._quorums.settings
         own = quorum.seat(settings.replica_id)
         answer = None if own is None else self._ask(quorum, [own])
-        if answer is None or not answer.names or self._quorums.fence() is not None:
+        if answer is None or self._quorums.fence() is not None:
             return False
-        return is_last or min(answer.etcd_age_s, time.monotonic() - self.voted_at) < settings.lease_ttl
+        age_s = min(answer.etcd_age_s, time.monotonic() - self.voted_at)
+        return is_proven(
+            remains=bool(answer.names), known_age_s=age_s, lease_ttl=settings.lease_ttl, is_last=is_last
+        )

@@ -12,7 +12,8 @@ import time
 from contextlib import suppress
 
 from ftkit.checkpoint.store import Checkpoint
-from ftkit.core.model import BROKEN, FRESH, Version
+from ftkit.core.checkpoints import is_newer
+from ftkit.core.model import BROKEN, Version
 from ftkit.errors import Aborted, ConfigError, FtkitError, GroupError, StorageError
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, mismatch, version_of
@@ -56,8 +57,7 @@ class Resumer:
 
         if looks and version != self._compared:
             self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
-        # One step is not worth a resume. The members have missed only the result of a vote.
-        return bool(self._everyone(max(newest) > version and max(newest).step > version.step + 1))
+        return bool(self._everyone(is_newer(max(newest), version), self._settings.timeout + LOOK_S))
 
     def resume(self, version: Version, *, leads: bool) -> None:
         """Claim the directory, and load its newest checkpoint unless `version` is at a later step.
@@ -66,29 +66,31 @@ class Resumer:
             CheckpointError: the directory cannot be read, or its checkpoints cannot be used.
             GroupError: the quorum has ended. This is the normal result if the directory has a checkpoint.
         """
-        claim, rank = self._directory.claim, self._quorums.rank
-        claim.token = self._everyone(claim.propose())
+        claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
+        claim.token = self._everyone(claim.propose(), limit_s)
         claim.wait_until_free()
-        good = next((one for one in self._store.checkpoints() if one.manifest is not None), None)
-        if good is not None:
-            self._contents.check(good, self._store.url)
+        readable = [one for one in self._store.checkpoints() if one.manifest is not None]
+        if readable:
+            self._contents.check(readable[0], self._store.url)
         if leads:
             try:
                 claim.renew()
                 claim.keep(lambda: True)  # The members may read for a long time.
             except StorageError as error:
                 logger.error("could not write to the checkpoint_dir: %s", error)
-        has_older = good is not None and not good.problem and good.step < version.step
-        checkpoint = None if self._agree(has_older) else self._load_newest()
+        good = next((one for one in readable if not one.problem), None)
+        is_ahead = version.step > (0 if good is None else good.step)
+        checkpoint = None if self._agree(is_ahead) else self._load_newest()
         newest = checkpoint or good
         step, at = (None, 0.0) if newest is None else (newest.step, newest.time)
         self._saver.report(step, at, publishes=leads)
-        if newest is not None:
-            rank.resume(version_of(checkpoint) if checkpoint else rank.version)
+        is_used = bool(readable) or checkpoint is not None
+        if is_used:
+            rank.resume(rank.version)
             self._compared = rank.version
         with suppress(StorageError):
             claim.check()  # Another job may have started at the same moment.
-        if self._everyone(newest is not None):
+        if self._everyone(is_used, limit_s):
             raise Aborted("the replicas have resumed from a checkpoint")
 
     def _load_newest(self) -> Checkpoint | None:
@@ -136,22 +138,14 @@ class Resumer:
         """Return whether `flag` is true on any rank of this group."""
         return bool(self._quorums.connections.agree([flag])[0])
 
-    def _everyone(self, number: int) -> int:
+    def _everyone(self, number: int, timeout_s: float) -> int:
         """Return the maximum of `number` over all ranks of all members."""
         connections, failure = self._quorums.connections, None
         try:
-            (number,) = connections.votes.highest([number], timeout_s=self._settings.quorum_timeout)
+            (number,) = connections.votes.highest([number], timeout_s=timeout_s)
         except GroupError as error:
             failure = error
         number, failed = connections.agree([number, failure is not None])
         if failed:
             raise failure or GroupError("another rank of this group could not reach the other replicas")
         return number
-
-
-def has_no_state(version: Version, token: int) -> bool:
-    """Return whether no member of a quorum has trained since the job was started.
-
-    `version` is the members' newest version, and `token` is their highest token for the directory.
-    """
-    return version <= FRESH or not token

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import secrets
 import threading
 import time
@@ -13,7 +14,7 @@ from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import checkpoint_name
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import BROKEN, Quorum, Seat, Version
-from ftkit.errors import CheckpointError, GroupError
+from ftkit.errors import CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
 from ftkit.runtime.checkpoints.contents import INNER, Contents, Reason
@@ -45,6 +46,7 @@ class Saver:
         """Whether this rank has made the last periodic checkpoint fail."""
         self._attempt: Attempt | None = None
         self._thread: threading.Thread | None = None
+        self._overdue_at = math.inf
         self.staged = threading.Event()
         """An event that is set while training may change the state."""
         self.staged.set()
@@ -114,7 +116,7 @@ class Saver:
             self.has_failed = True
             self._fail(self._quorums.rank.version, error)
             return
-        self._attempt = attempt
+        self._attempt, self._overdue_at = attempt, time.monotonic() + self._settings.heal_timeout
         self.staged.clear()
         arguments = (attempt, staging, self._thread if self.is_busy else None, time.monotonic())
         self._thread = threading.Thread(
@@ -155,6 +157,15 @@ class Saver:
                 self._schedule.can_share, self._schedule.requested = False, True
             elif attempt.error is None and not attempt.has_failed_elsewhere:
                 self._schedule.requested = True
+
+    def check_duration(self, now: float) -> None:
+        """Report a write that does not end. A hung file system raises no error."""
+        attempt = self._attempt
+        if now > self._overdue_at and attempt is not None:
+            self._overdue_at = math.inf
+            if self.is_busy and not attempt.write_s:
+                why = f"writing to {self._directory.store.url} has not ended within heal_timeout"
+                self._fail(attempt.assignment.version, StorageError(why))
 
     def stop(self, *, has_failed: bool = False) -> None:
         """Let the periodic checkpoint end without waiting for further shares; see `Attempt.stop`."""
