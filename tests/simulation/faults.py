@@ -46,7 +46,7 @@ def strike(job: Job, fault: Fault) -> None:
     replicas = [job.replicas[name] for name in sorted(job.replicas)]
     job.world.say("fault", "%s", fault)
     job.checks.mark_fault()
-    (KINDS | LIVES | HANGS)[fault.what](job, replicas[fault.who % len(replicas)], fault.seconds)
+    (KINDS | LIVES | HANGS | LOSSES)[fault.what](job, replicas[fault.who % len(replicas)], fault.seconds)
 
 
 def relief(job: Job) -> None:
@@ -211,7 +211,7 @@ def _crash_all(job: Job, replica: Replica, seconds: float) -> None:
 
 def _resume(job: Job, replica: Replica, seconds: float, *, empty: bool) -> None:
     """Suspend one member. Kill all other members a little later, and resume them from a checkpoint."""
-    job.resumes = True
+    job.resumes = job.directory is None
     freeze = job.world.rng.choice((replica.freeze_machine, replica.freeze_trainer))
     freeze(seconds)
     job.world.after(job.world.between(0.0, 0.7 * seconds), _end_life, job, replica, empty)
@@ -224,6 +224,11 @@ def _end_life(job: Job, straggler: Replica, empty: bool) -> None:
     if empty and job.etcd.up:
         job.etcd.stop()
         job.world.after(job.world.between(0.2, 1.0), _come_back_empty, job)
+
+
+def _lose_for_good(job: Job, replica: Replica, seconds: float) -> None:
+    replica.wanted = False
+    replica.crash() if job.world.chance(0.5) else replica.lose()
 
 
 def _hang(job: Job, replica: Replica, seconds: float, *, in_section: bool = False) -> None:
@@ -297,3 +302,6 @@ LIVES: dict[str, Callable[[Job, Replica, float], None]] = {
     "resume in an emptied etcd": lambda job, replica, seconds: _resume(job, replica, seconds, empty=True),
 }
 """The faults that stop and resume the whole job. They are used only in dedicated schedules."""
+
+LOSSES: dict[str, Callable[[Job, Replica, float], None]] = {"lose for good": _lose_for_good}
+"""The faults after which a replica is not restarted."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from typing import Any
 
 from simulation.checks import Checks
 from simulation.fake_etcd import FakeEtcd
@@ -52,6 +53,9 @@ class Job:
         """The newest checkpoint, which all replica groups can read."""
         self.resumes = False
         """Whether a restarted replica loads the shared checkpoint."""
+        self.process_class = Process
+        self.directory: Any = None
+        """The `Directory` of a job with `checkpoint_dir`."""
         self.checks = Checks(self)
         self.etcd.on_put = self.checks.put
         self._groups: dict[tuple[object, ...], Group] = {}

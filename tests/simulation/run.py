@@ -14,6 +14,7 @@ import msgspec
 from simulation.checks import Checks
 from simulation.faults import HANGS, KINDS, LIVES, Fault, draw, relief, strike
 from simulation.replica import Job, Replica
+from simulation.saving import Directory, SavingProcess
 from simulation.trainer import COLLECTIVE_S, SALVAGE_S
 from simulation.world import Violation, World, tell
 
@@ -58,6 +59,8 @@ class Schedule:
     """The number of collectives that members run after every fifth step, as in an evaluation."""
     num_places: int = 1
     """The number of steps in the script's loop. Each step trains different parameters, as in a GAN."""
+    saves: bool = False
+    """Whether the job has a `checkpoint_dir`."""
     expect: str = ""
     """The scenario whose stricter checks apply: `outage`, `wipe`, `planned`, `hang` or `salvage`."""
 
@@ -113,6 +116,10 @@ def run(
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
     job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
+    if schedule.saves:
+        job.process_class, job.directory = SavingProcess, Directory(job)
+        # In an empty etcd, the quorum that resumes may reuse an id. It commits nothing.
+        job.checks.forgiving |= any(f.what == "resume in an emptied etcd" for f in schedule.faults)
     job.has_hangs = any(f.what in HANGS for f in schedule.faults)
     if schedule.expect == "hang":
         job.only_hangs, job.max_retries = True, 2
@@ -149,7 +156,9 @@ def _play(job: Job, schedule: Schedule) -> None:
     if not _all_is_well(job, begun):
         raise Violation("I6", f"{PEACE_S:g} s after the last fault: {_complain(job)}")
     _bound_quorums(job, schedule)
-    if schedule.expect == "outage":
+    if schedule.expect == "saved":
+        job.directory.check_waiting()
+    elif schedule.expect == "outage":
         _no_step_lost(job)
     elif schedule.expect == "wipe":
         _nothing_forgotten(job)
@@ -387,6 +396,22 @@ def draw_lives(seed: int) -> Schedule:
         window=6.0 + 9.0 * lives,
         faults=tuple(sorted(faults)),
     )
+
+
+def draw_saving(seed: int) -> Schedule:
+    """Draw a schedule of a job with `checkpoint_dir`, which is often lost as a whole or shrinks."""
+    rng = random.Random(f"saving {seed}")
+    num = rng.choice((2, 3, 4))
+    if seed % 8 == 3:  # The first replica writes the manifests.
+        fault = Fault(
+            rng.uniform(2.0, 4.0), rng.choice(("suspend machine", "stop trainer", "isolate")), 0, 7.0
+        )
+        return Schedule(seed, num, faults=(fault,), saves=True)
+    if seed % 8 == 7:
+        fault = Fault(rng.uniform(2.0, 5.0), "lose for good", rng.randrange(num))
+        return Schedule(seed, num, min_replicas=num, faults=(fault,), saves=True, expect="saved")
+    schedule = draw_lives(seed) if seed % 2 == 0 else draw_schedule(seed)
+    return replace(schedule, num_ranks=1, saves=True)
 
 
 def draw_planned(seed: int) -> Schedule:

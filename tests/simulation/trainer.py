@@ -66,7 +66,9 @@ class Trainer:
         self.is_restored = version.step > 0
         """Whether the group holds only the content of a checkpoint, and not the live state."""
         self.keeper: Keeper | None = None
-        self.ranks = [Process(self, i, version, state) for i in range(replica.job.num_ranks)]
+        self.ranks = [
+            replica.job.process_class(self, i, version, state) for i in range(replica.job.num_ranks)
+        ]
         self._contact = -1e9
         self._words: list[tuple[str, Process, Sequence[int], Callable[[list[int]], None]]] = []
         self.backlog: deque[Callable[[], None]] = deque()

@@ -1,0 +1,60 @@
+"""Run the simulation with `checkpoint_dir`, and test that each check of checkpoints catches a planted bug."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from simulation.run import draw_saving, run
+
+from ftkit.core import checkpoints
+from ftkit.core.checkpoints import Schedule
+from ftkit.core.rank import Rank
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seeds", [range(24), pytest.param(range(24, 600), marks=pytest.mark.extended)], ids=["first", "more"]
+)
+def test_no_schedule_with_checkpoints_breaks_an_invariant(seeds):
+    for seed in seeds:
+        assert not run(draw_saving(seed)).violation, run(draw_saving(seed), keep_story=True)
+
+
+def replace_in_request(patch, **changes):
+    want = Rank.want
+    patch.setattr(Rank, "want", lambda self, **given: msgspec.structs.replace(want(self, **given), **changes))
+
+
+def a_joiner_does_not_learn_of_a_due_checkpoint(patch):
+    patch.setattr(Schedule, "met", lambda *_: None)
+
+
+def the_first_writer_commits_without_proof(patch):
+    patch.setattr(checkpoints, "is_proven", lambda **_: True)
+
+
+def live_members_never_look_for_a_newer_checkpoint(patch):
+    patch.setattr(checkpoints, "may_be_outdated", lambda *_: False)
+
+
+def too_few_members_form_no_quorum_to_save(patch):
+    replace_in_request(patch, few_will_do=False)
+
+
+def a_resumed_job_keeps_counting_its_quorums_from_one(patch):
+    replace_in_request(patch, resumed=False)
+
+
+@pytest.mark.parametrize(
+    ("plant", "invariant", "seeds"),
+    [
+        (a_joiner_does_not_learn_of_a_due_checkpoint, "C1", range(300)),
+        (the_first_writer_commits_without_proof, "C2", range(3, 2400, 8)),
+        (live_members_never_look_for_a_newer_checkpoint, "C3", range(0, 600, 2)),
+        (too_few_members_form_no_quorum_to_save, "C4", range(7, 2400, 8)),
+        (a_resumed_job_keeps_counting_its_quorums_from_one, "I9", range(0, 600, 2)),
+    ],
+)
+def test_each_check_catches_its_bug(plant, invariant, seeds, monkeypatch):
+    plant(monkeypatch)
+    assert any(run(draw_saving(seed)).invariant == invariant for seed in seeds)
