@@ -284,19 +284,15 @@ def test_the_script_for_custom_loops_trains(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
-@pytest.mark.parametrize("loop", [1, 2], ids=["data parallel", "local training"])
-def test_the_checkpoint_recipe_resumes_after_a_crash_during_a_save(loop, tmp_path):
-    """The second of three saves crashes halfway, and the first checkpoint must still load."""
-    snippets = python_snippets(CHECKPOINTS)
-    script = snippets[0] + snippets[loop]
-    save = "torch.save(state, file)"
-    assert save in script
-    crash = f"{save}; os.path.exists(path) and (file.truncate(10), sys.exit(3))"
-    assert run_alone("import sys\n" + script.replace(save, crash), tmp_path).returncode == 3
+def test_the_script_with_checkpoints_resumes_after_it_is_killed(tmp_path):
+    (script,) = python_snippets(CHECKPOINTS)
+    step = "        steps.step()\n"
+    assert step in script
+    kill = step + "        if manager.current_step() == 300: manager.save_checkpoint(), os._exit(3)\n"
+    assert run_alone("import os\n" + script.replace(step, kill), tmp_path).returncode == 3
     ran = run_alone(script, tmp_path)
-    assert ran.returncode == 0, ran.stderr
-    assert ran.stdout == "resumed at step 250\n"
-    assert run_alone(script, tmp_path).stdout == "resumed at step 750\n"
+    assert ran.stdout == "finished at step 768\n", ran.stderr
+    assert "resumed at step 300" in ran.stderr
 
 
 def launch_sharded(snippet: str, steps: int, folder: Path) -> str:
@@ -320,18 +316,6 @@ def launch_sharded(snippet: str, steps: int, folder: Path) -> str:
 def test_the_script_for_sharded_models_trains(tmp_path):
     (snippet,) = python_snippets(ROOT / "docs/sharding.md")
     launch_sharded(snippet, 5, tmp_path)
-
-
-@pytest.mark.timeout(220)  # it trains twice
-@pytest.mark.slow
-@pytest.mark.usefixtures("fork_server")
-def test_the_sharded_checkpoint_recipe_resumes_from_the_last_complete_checkpoint(tmp_path):
-    snippet = python_snippets(CHECKPOINTS)[3]
-    assert "% 100" in snippet
-    snippet = snippet.replace("% 100", "% 4")
-    assert "resumed" not in launch_sharded(snippet, 5, tmp_path)
-    (tmp_path / "checkpoints/8").mkdir()  # a save that was interrupted
-    assert launch_sharded(snippet, 9, tmp_path).count("resumed at step 4") == 4
 
 
 @pytest.mark.parametrize("path", RECIPES, ids=lambda p: p.name)

@@ -75,7 +75,7 @@ def test_the_first_script_is_killed_and_resumed(
     script.write_text("import time\n" + slowed, encoding="utf-8")
     job = chaos_job(script, groups=2)
     quorum_id = job.wait_training("trainer-0", "trainer-1")
-    job.wait(lambda _: "step 100:" in job.log.read_text(), "the first checkpoint")
+    job.wait(lambda _: "step 100:" in job.log.read_text(), "the first evaluation")
     job.strike("kill", "trainer-0")
     quorum_id = job.wait_training("trainer-1", after=quorum_id)
     job.wait_training("trainer-0", "trainer-1", after=quorum_id)
@@ -86,7 +86,7 @@ def test_the_first_script_is_killed_and_resumed(
     script.write_text(whole, encoding="utf-8")
     again = chaos_job(script, groups=2)
     again.launch.wait(100)
-    assert again.log.read_text().count("] resumed at step 500") == 2
+    assert again.log.read_text().count("resumed at step 563 ") == 2
 
 
 TRAINS = """
