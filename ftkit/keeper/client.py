@@ -327,7 +327,7 @@ class KeeperClient:
                     host, port, secret, deadline=time.monotonic() + _SILENCE_S, hello=hello
                 ),
             )
-        except OSError as error:
+        except (OSError, AttributeError) as error:  # Only Linux has the signal.
             logger.info("the keeper will not be able to report the stacks of this rank: %s", error)
 
     # -- the keeper's process ----------------------------------------------------------------------

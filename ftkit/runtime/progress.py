@@ -51,7 +51,7 @@ class ProgressReporter:
     def watched_by(self, thread_id: int) -> None:
         """Record the operating system's id of the watchdog thread.
 
-        That thread calls `pending`, and prints the stack traces of this process.
+        That thread calls `pending`.
         """
         self._now.watchdog = thread_id
 

@@ -70,7 +70,7 @@ def use_json(origin: Origin, *, stdout: bool) -> None:
     is_first, _origin = _origin is None, origin
     if not is_first:
         return
-    streams = [sys.stderr, sys.__stderr__, *([sys.stdout, sys.__stdout__] if stdout else [])]
+    streams = (sys.stderr, sys.__stderr__, sys.stdout, sys.__stdout__)
     loggers = (logging.root, *logging.root.manager.loggerDict.values())
     for handler in (handler for logger in loggers for handler in getattr(logger, "handlers", ())):
         if isinstance(handler, logging.StreamHandler) and handler.stream in streams:
