@@ -42,7 +42,7 @@ class _Collector:
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics that have a value."""
-        for metric in (*self._job(), *self._goodput(), *self._replicas()):
+        for metric in (*self._job(), *self._goodput(), *self._checkpoint(), *self._replicas()):
             if metric.samples:
                 yield metric
 
@@ -93,6 +93,13 @@ class _Collector:
                 "productive_seconds_total", "The time spent on committed steps.", goodput.productive_s
             )
             yield self._by("lost_seconds_total", "The time that was lost, by cause.", "cause", goodput.lost_s)
+
+    def _checkpoint(self) -> Iterator[Metric]:
+        if (newest := self._board.checkpoint) is not None:
+            about = "When the newest checkpoint was completed, or 0 if there is none yet."
+            yield self._one("checkpoint_timestamp_seconds", about, newest.time or 0.0)
+            yield self._one("checkpoint_step", "The step of the newest checkpoint.", newest.step)
+            yield self._one("checkpoint_failing", "1 if the last checkpoint has failed.", bool(newest.error))
 
     def _replicas(self) -> Iterator[Metric]:
         # A restarted replica has two rows until it has replaced itself in the quorum. The live row is later.

@@ -16,7 +16,7 @@ from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.metrics import NUM_REPLICAS, exposition
 from ftkit.dashboard.server import Server
 from ftkit.etcd.client import Etcd, EtcdSettings, Put
-from ftkit.etcd.keys import Stats, encode
+from ftkit.etcd.keys import NewestCheckpoint, Stats, encode
 from ftkit.etcd.space import Space
 from tests.dashboard.conftest import eventually
 from tests.dashboard.test_board import Scene, running
@@ -32,7 +32,8 @@ NASTY = 'a"\\{b}=<i>,é'
 def busy_job(*names):
     """Return the keys of a job that has a value for every metric. Its last replica is a straggler."""
     times = {"data_s": 0.1, "compute_s": 0.2, "wait_s": 0.15, "recovery_s": 0.05, "steps_per_s": 2.0}
-    keys = running(*names, config=JobConfig(expected_replicas=len(names) + 1))
+    keys = running(*names, config=JobConfig(expected_replicas=len(names) + 1, checkpoints=True))
+    keys["checkpoint"] = NewestCheckpoint(step=50, time=4990.0)
     keys["spent"] = Totals(productive_s=90.0, lost_s={"failures": 10.0}, highest=60, time=5000.0)
     for name in names:
         slow = Straggler(slowdown=1.3, cost=0.2, cause="data") if name == names[-1] else None
@@ -64,6 +65,7 @@ def test_the_metrics_have_the_jobs_values_and_keep_names_as_they_are():
         (("ftkit_training_replicas",), 2),
         (("ftkit_expected_replicas",), 3),
         (("ftkit_replicas", "in_quorum"), 2),
+        (("ftkit_checkpoint_timestamp_seconds",), 4990),
         (("ftkit_goodput_ratio",), 0.9),
         (("ftkit_lost_seconds_total", "failures"), 10),
         (("ftkit_etcd_database_quota_bytes",), 400),
@@ -77,7 +79,7 @@ def test_the_documentation_lists_exactly_the_metrics_and_the_examples_use_only_t
     assert set(re.findall(r"^\| `(ftkit_\w+)`", (ROOT / "docs/monitoring.md").read_text(), re.M)) == names
     for file in ("alerts.yml", "grafana.json"):
         used = re.findall(r"ftkit_\w+", (ROOT / "examples/deploy/monitoring" / file).read_text())
-        assert {"ftkit_job"} < set(used) <= names | {"ftkit_job", "ftkit_checkpoint_timestamp_seconds"}
+        assert {"ftkit_job"} < set(used) <= names | {"ftkit_job"}
 
 
 @pytest.mark.timing

@@ -85,7 +85,8 @@ def test_prometheus_and_the_page_follow_a_job_that_loses_a_replica(cluster, etcd
     from playwright.sync_api import expect
 
     prometheus, address = from_conda("prometheus"), f"127.0.0.1:{free_port()}"
-    c = cluster(etcd_url, expected_replicas=3, stats_interval=1, lease_ttl=20)
+    checkpoints = {"checkpoint_dir": tmp_path / "checkpoints", "checkpoint_every": 20}
+    c = cluster(etcd_url, expected_replicas=3, stats_interval=1, lease_ttl=20, **checkpoints)
     groups = c.start_all(3, "--period-ms", 100)
     dashboard = [sys.executable, "-m", "ftkit.cli.main", "dashboard", "--json", "--listen=127.0.0.1:0"]
 
@@ -118,7 +119,9 @@ def test_prometheus_and_the_page_follow_a_job_that_loses_a_replica(cluster, etcd
         holds('ftkit_replica_up{replica="trainer-2"} == 0')
         holds(f'ALERTS{{alertname="FtkitBelowExpectedSize", ftkit_job="{job}"}}')
         holds(f"ftkit_step > {groups[0].commits()[-1]['step']}")
-        holds('ftkit_lost_seconds_total{cause="failures"} > 0')
+        holds("ftkit_checkpoint_step > 0")
+        expect(page.locator("#checkpoint b")).to_have_text(re.compile(r"step \d+"))
+        expect(page.locator("#goodput")).to_contain_text("committed steps")
         expect(page.locator("#state")).to_have_text("short of replicas")
         expect(page.locator("tr.lost")).to_have_text(re.compile("trainer-2.*lost.*SIGKILL"))
 

@@ -26,14 +26,24 @@ groups:
 
       - alert: FtkitCheckpointTooOld
         expr: |
-          time() - ftkit_checkpoint_timestamp_seconds > 7200
+          time() - (ftkit_checkpoint_timestamp_seconds > 0) > 7200
           and ftkit_etcd_up == 1
           unless ignoring (health) ftkit_job_health{health=~"finished|stopped"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Job {{ $labels.ftkit_job }} has not written a checkpoint for more than 2 hours."
-          description: "If all replicas fail, the work since then is lost. Look for storage errors in their logs."
+          description: "If all replicas fail, the work since then is lost. `ftkit status` shows storage errors."
+
+      - alert: FtkitNoCheckpoint
+        expr: |
+          ftkit_checkpoint_timestamp_seconds == 0
+          unless ignoring (health) ftkit_job_health{health=~"finished|stopped"} == 1
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.ftkit_job }} has not written its first checkpoint within 2 hours."
+          description: "If all replicas fail, all work is lost. `ftkit status` shows whether a checkpoint has failed."
 
       - alert: FtkitEtcdFillingUp
         expr: ftkit_etcd_database_size_bytes / ftkit_etcd_database_quota_bytes >= 0.5

@@ -48,24 +48,26 @@ tests:
               summary: Job short trains with only 3 replicas.
               description: The dashboard lists the lost replicas. Check why your scheduler has not restarted them.
 
-  - name: an old checkpoint alerts only while the job runs
+  - name: an old or missing checkpoint alerts only while the job runs
     interval: 1m
     input_series:
-      - {series: 'ftkit_checkpoint_timestamp_seconds{ftkit_job="fresh"}', values: "0+60x140"}
-      - {series: 'ftkit_checkpoint_timestamp_seconds{ftkit_job="old"}', values: "0+0x140"}
-      - {series: 'ftkit_checkpoint_timestamp_seconds{ftkit_job="over"}', values: "0+0x140"}
+      - {series: 'ftkit_checkpoint_timestamp_seconds{ftkit_job="fresh"}', values: "1+60x140"}
+      - {series: 'ftkit_checkpoint_timestamp_seconds{ftkit_job="old"}', values: "1+0x140"}
+      - {series: 'ftkit_checkpoint_timestamp_seconds{ftkit_job="none"}', values: "0+0x140"}
+      - {series: 'ftkit_checkpoint_timestamp_seconds{ftkit_job="over"}', values: "1+0x140"}
       - {series: 'ftkit_etcd_up{ftkit_job="fresh"}', values: "1+0x140"}
       - {series: 'ftkit_etcd_up{ftkit_job="old"}', values: "1+0x140"}
       - {series: 'ftkit_etcd_up{ftkit_job="over"}', values: "1+0x140"}
       - {series: 'ftkit_job_health{ftkit_job="over", health="stopped"}', values: "1+0x140"}
     promql_expr_test:
-      - expr: ALERTS
+      - expr: ALERTS{alertstate="firing"}
         eval_time: 119m
         exp_samples: []
       - expr: count by (alertname, ftkit_job) (ALERTS{alertstate="firing"})
         eval_time: 130m
         exp_samples:
           - {labels: '{alertname="FtkitCheckpointTooOld", ftkit_job="old"}', value: 1}
+          - {labels: '{alertname="FtkitNoCheckpoint", ftkit_job="none"}', value: 1}
 
   - name: etcd alerts at half of its quota, and a dashboard alerts when it is down
     interval: 1m

@@ -153,7 +153,10 @@ function figures() {
 }
 
 function checkpoint() {
-  return [];
+  if (!board.checkpoint) return [];
+  const {step, time, error} = board.checkpoint;
+  const words = [time ? ago(time) : "", error ? "the last attempt has failed" : ""].filter(Boolean).join(" · ");
+  return [figure("checkpoint", "Newest checkpoint", step === null ? "none yet" : `${unit()} ${step}`, words, error)];
 }
 
 // `parts` is a list of [class, seconds].
@@ -254,7 +257,7 @@ function show() {
   $("state").className = `pill ${health}`;
   banner("reason", board.problem);
   $("reason").className = `banner ${health}`;
-  banner("warnings", board.warnings.join(" "));
+  banner("warnings", [...board.warnings, ...(board.checkpoint?.error ? [`A checkpoint has failed on ${board.checkpoint.error}`] : [])].join("\n"));
   $("counts").textContent = Object.entries(board.counts).map(([state, n]) => `${n} ${stateLabel(state)}`).join(" · ");
   $("figures").replaceChildren(...figures());
   put("goodput", board.goodput, goodput);
