@@ -144,9 +144,9 @@ function figures() {
     figure("step", board.local ? "Round" : "Step", known(board.step, String), board.step_time ? `reported ${ago(board.step_time)}` : ""),
     figure("speed", `${board.local ? "Rounds" : "Steps"} per second`, known(board.steps_per_s, perSecond),
       board.steps_per_s ? `${short(1 / board.steps_per_s)} per ${unit()}` : "", board.health === "stalled"),
-    figure("size", "Replica groups training", `${board.num_training} of ${board.expected_replicas}`,
+    figure("size", "Replicas training", `${board.num_training} of ${board.expected_replicas}`,
       `at least ${board.min_replicas} needed${board.num_lost ? ` · ${board.num_lost} lost` : ""}`, isShort),
-    figure("quorum", "Quorum", board.epoch || "–", [age, board.epoch_reason].filter(Boolean).join(" · ")),
+    figure("quorum", "Quorum", board.epoch || "–", [age, board.epoch_reason].filter(Boolean).join("\n")),
     ...checkpoint(),
     ...etcd,
   ];
