@@ -11,9 +11,10 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from ftkit.core.goodput import describe
 from ftkit.dashboard.board import Row, Snapshot, counted
 from ftkit.dashboard.feed import Feed
-from ftkit.dashboard.text import clock, columns, headline, state_label
+from ftkit.dashboard.text import clock, columns, headline, newest_checkpoint, state_label
 
 _STATES = {
     "healthy": "bold green",
@@ -57,6 +58,10 @@ def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
         parts.append(Text(f"etcd: {snapshot.etcd_error}", style="bold red"))
     if snapshot.problem:
         parts.append(Text(snapshot.problem, style="yellow"))
+    if snapshot.goodput is not None:
+        parts.append(Text(describe(snapshot.goodput), no_wrap=True))
+    if snapshot.checkpoint is not None:
+        parts.append(Text(newest_checkpoint(snapshot.checkpoint, wall, local=snapshot.local), no_wrap=True))
     rates = [rate for _, rate in snapshot.rates]
     if rates:
         parts.append(Text.assemble("steps/s ", (sparkline(rates[-60:]), "blue"), f" {rates[-1]:.2f}"))

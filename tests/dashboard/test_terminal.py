@@ -13,6 +13,7 @@ from ftkit.dashboard.board import Board
 from ftkit.dashboard.terminal import screen, sparkline
 from ftkit.etcd.keys import Stats
 from tests.dashboard.test_board import Key, Scene, past, record, running
+from tests.dashboard.test_metrics import busy_job
 
 
 def drawn(scene: Scene, height: int = 40, width: int = 120) -> list[str]:
@@ -39,6 +40,14 @@ def test_the_view_shows_members_reason_and_events() -> None:
         "[bold]t9",
         "t1 is no longer live",
     ):
+        assert part in text
+
+
+def test_the_view_shows_the_goodput_the_checkpoint_and_missing_replicas() -> None:
+    scene = Scene()
+    scene.list(busy_job("t0", "t1"))
+    text = "\n".join(drawn(scene))
+    for part in ("goodput 90", "newest checkpoint: step 50", "only 2 of 3"):
         assert part in text
 
 
