@@ -19,6 +19,7 @@ from ftkit.config.values import USUAL_PLACE
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable
 from ftkit.etcd.compat import load_etcd3
 from ftkit.etcd.dial import CONNECT_S, Dialer
+from ftkit.etcd.names import KnownAddresses
 from ftkit.etcd.settings import EtcdSettings
 from ftkit.etcd.tls import read_pem, system_ca
 
@@ -162,6 +163,11 @@ class _Client(etcd3.Etcd3Client):  # type: ignore[name-defined,misc]
         return grpc.ssl_channel_credentials(*(path and read_pem(path) for path in (ca_cert, key, cert)))
 
 
+def _split(endpoint: str) -> tuple[str, int]:
+    host, _, port = endpoint.partition("://")[2].rpartition(":")
+    return host, int(port)
+
+
 class Channel:
     """A thread-safe gRPC channel to one etcd server, which switches to the next server after a failure."""
 
@@ -180,6 +186,7 @@ class Channel:
         self._connect_s = 0.0
         """How long it took to connect, which is a few round trips."""
         self._closed = False
+        self._addresses = KnownAddresses(_split(endpoint)[0] for endpoint in settings.endpoints)
         self._dialer = Dialer(
             self._connect,
             self._greet,
@@ -374,14 +381,19 @@ class Channel:
 
     def _connect(self, endpoint: str) -> Any:
         """Build the etcd3 client for an endpoint."""
-        host, _, port = endpoint.partition("://")[2].rpartition(":")
+        host, port = _split(endpoint)
+        options: list[tuple[str, int | str]] = [*_OPTIONS]
+        if (address := self._addresses.instead_of(host)) is not None:
+            # The server's certificate must still match the name.
+            options += [("grpc.ssl_target_name_override", host), ("grpc.default_authority", f"{host}:{port}")]
+            host = address
         paths: dict[str, str] = {}
         if self.settings.tls:
             paths["ca_cert"] = self.settings.ca_cert or system_ca()
             if self.settings.cert:
                 paths["cert_cert"], paths["cert_key"] = self.settings.cert, self.settings.key
         try:
-            return _Client(host=host, port=int(port), grpc_options=_OPTIONS, **paths)
+            return _Client(host=host, port=port, grpc_options=options, **paths)
         except OSError as error:
             # If the certificate has worked before, it is probably being renewed.
             kind = EtcdUnavailable if self.heard else ConfigError

@@ -54,7 +54,8 @@ class Certificates:
         self.folder = folder
         self.openssl("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=ca",
                      "-keyout", "ca.key", "-out", "ca.pem")  # fmt: skip
-        (folder / "ext").write_text("subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n")
+        names = "subjectAltName=IP:127.0.0.1,DNS:etcd.invalid"
+        (folder / "ext").write_text(f"{names}\nextendedKeyUsage=serverAuth,clientAuth\n")
         for name in ("server", "client"):
             self.openssl("req", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}",
                          "-keyout", f"{name}.key", "-out", f"{name}.csr")  # fmt: skip

@@ -1,0 +1,63 @@
+"""Remember the addresses of the etcd servers, so that a client can change servers while DNS is down.
+
+DNS and an etcd server often fail together. They may run on the same host, and some container engines lose DNS
+for half a minute after a container has stopped. The client would then lose its lease although a majority of
+the servers is healthy.
+"""
+
+from __future__ import annotations
+
+import random
+import socket
+import threading
+from collections.abc import Iterable
+
+_WAIT_S = 0.2
+"""How long DNS may take before a remembered address is used."""
+
+
+class KnownAddresses:
+    """The last addresses to which each host name resolved. Any thread may use this class."""
+
+    def __init__(self, hosts: Iterable[str]) -> None:
+        """Start to resolve the host names in the background. IP addresses are ignored."""
+        self._known: dict[str, list[str]] = {}
+        self._lookups: dict[str, tuple[threading.Thread, threading.Event]] = {}
+        self._lock = threading.Lock()
+        for host in hosts:
+            if not (host.startswith("[") or host.replace(".", "").isdecimal()):
+                self._look_up(host)
+
+    def instead_of(self, host: str) -> str | None:
+        """Return a remembered address of `host` if DNS fails or is slow, and otherwise None."""
+        if host not in self._lookups:
+            return None
+        thread, answered = self._look_up(host)
+        if host not in self._known:
+            return None
+        thread.join(_WAIT_S)
+        return None if answered.is_set() else random.choice(self._known[host])
+
+    def _look_up(self, host: str) -> tuple[threading.Thread, threading.Event]:
+        """Return the running lookup of a name, and the event that it sets on success. Start one if needed."""
+        with self._lock:
+            if host not in self._lookups or not self._lookups[host][0].is_alive():
+                answered = threading.Event()
+                thread = threading.Thread(target=self._resolve, args=(host, answered), daemon=True)
+                self._lookups[host] = thread, answered
+                thread.start()
+            return self._lookups[host]
+
+    def _resolve(self, host: str, answered: threading.Event) -> None:
+        try:
+            found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        except socket.gaierror as error:
+            # The address of a name that was deleted may belong to another server by now.
+            if error.errno != socket.EAI_AGAIN:
+                answered.set()
+        except (OSError, UnicodeError):
+            pass
+        else:
+            addresses = [str(entry[4][0]) for entry in found]
+            self._known[host] = [a for a in addresses if ":" not in a] or [f"[{a}]" for a in addresses]
+            answered.set()
