@@ -371,8 +371,8 @@ class Settings(DeprecatedSettingsNames):
 
     @property
     def is_on_one_host(self) -> bool:
-        """Whether all ranks of this replica group are known to run on this host."""
-        return self.group_world_size == 1 or values.is_loopback(self.master_addr or "")
+        """Whether all ranks of this replica group run on this host, according to their launcher."""
+        return self.group_world_size == 1 or os.environ.get("LOCAL_WORLD_SIZE") == str(self.group_world_size)
 
     @property
     def embedded(self) -> bool:

@@ -290,18 +290,20 @@ class KeeperClient:
     def _dial(self, deadline: float) -> Connection:
         assert self._address is not None, "the address comes from start() or from rank 0"
         host, port, secret = self._address.host, self._address.port, self._address.secret.encode()
+        # Before the first connection the keeper is known to listen, so a failure points to its address.
+        warns = self._reader is None and not self._settings.is_on_one_host
         while True:
             now = time.monotonic()
             until = max(now + 0.1, min(deadline, now + 5.0))
             try:
                 return connect(host, port, secret, deadline=until, lost_s=10)
             except OSError as error:
+                problem = f"the keeper at {host}:{port} cannot be reached: {error}"
                 if now >= deadline or self._closed.is_set():
-                    advice = "; check FTKIT_BIND and FTKIT_ADVERTISE on the host of group rank 0"
-                    raise KeeperError(
-                        f"the keeper at {host}:{port} cannot be reached: {error}"
-                        f"{'' if self._settings.is_on_one_host else advice}"
-                    ) from None
+                    raise KeeperError(problem) from None
+                if warns:
+                    warns = False
+                    logger.error("%s; check FTKIT_BIND and FTKIT_ADVERTISE on the host of rank 0", problem)
             self._closed.wait(_RETRY_S)
 
     def _greet(self, connection: Connection) -> None:

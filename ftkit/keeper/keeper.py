@@ -364,6 +364,8 @@ class Keeper:
         if self._group.complete and "members" in self._core.seen.listed and not self._is_ending:
             self._reach.look(self._group.ready().record)
             self._feed_group()
+            if (why := self._reach.why_held()) and why != self._waiting:
+                self._on_effect(ev.Waiting(why))
 
     def _on_unreachable(self, message: str) -> None:
         """End the group with an error that a launcher does not restart, because a setting is wrong."""

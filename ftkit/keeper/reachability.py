@@ -118,8 +118,13 @@ class Reachability:
         moved = {n for n, r in self._offered.items() if n in members and not has_address(n, r.rendezvous)}
         return msgspec.structs.replace(want, unreached=tuple(sorted(apart | set(want.unreached) - moved)))
 
+    def why_held(self) -> str:
+        """Return the reason why the group has not requested its first quorum, or "" if there is none."""
+        names = ", ".join(sorted(self._failed))
+        return f"waiting for a working connection with {names}" if self._is_held and names else ""
+
     def _choose(self, own: Record) -> dict[str, Record]:
-        """Return the peers to ask. Members of the current quorum come first, and so do earlier failures."""
+        """Return the peers to ask. Peers on other hosts come first, and then the members of the quorum."""
         if "#" not in own.rendezvous:  # Only a store with a token answers.
             return {}
         # A peer on this host and at this address proves nothing, unless the address leads somewhere else.

@@ -99,6 +99,7 @@ def test_a_healthy_group_requests_no_quorum_that_would_need_an_unreachable_peer(
     job.add("a", WRONG)
     job.check()
     assert job.reach.amend(WANT) is None
+    assert job.reach.why_held() == "waiting for a working connection with a"
     job.add("b")
     assert job.reach.amend(WANT).unreached == ("a",)
 
