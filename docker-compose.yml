@@ -1,13 +1,18 @@
 # This file starts three etcd servers and three replicas that train a small language model. You can kill any of them:
 #
-#   docker compose up --build
-#   docker compose kill trainer-2              # simulate a lost machine; the other replicas continue
-#   docker compose up -d trainer-2             # the replica rejoins and receives the weights from its peers
-#   docker compose stop trainer-1              # SIGTERM: the replica leaves after its step, and no step is lost
-#   docker compose kill etcd-1                 # two of three etcd members are enough; no step is lost
-#   docker compose up -d etcd-1                # the etcd server catches up
-#   docker compose up -d --scale trainer=2     # add two replicas; --scale trainer=0 removes them gracefully
-#   docker compose run --rm ftkit status       # or: watch, drain trainer-0, doctor
+#   docker compose up --build -d           # build the image and start training
+#   docker compose logs trainer-0          # add -f to follow the log
+#   docker compose kill trainer-2          # simulate a lost machine; the other replicas continue
+#   docker compose start trainer-2         # the replica rejoins and receives the weights from its peers
+#   docker compose kill etcd-1             # two of three etcd members are enough; no step is lost
+#   docker compose run --rm ftkit status   # or: watch, drain trainer-0, doctor
+#   docker compose start etcd-1            # the etcd server catches up
+#   docker compose stop trainer-1          # SIGTERM: the replica leaves after its step, and no step is lost
+#   docker compose up -d --no-recreate --scale trainer=2 trainer   # add two replicas
+#   docker compose up -d --no-recreate --scale trainer=0 trainer   # remove them gracefully
+#   docker compose down                    # the replicas write a checkpoint and exit
+#   docker compose up -d                   # training resumes from that checkpoint
+#   docker compose down -v                 # also delete the checkpoints and etcd's data
 #
 # The dashboard is at http://127.0.0.1:8275. Every FTKIT_ setting in your shell or in .env reaches the containers, except
 # FTKIT_REPLICA_ID, which must differ between them.
@@ -27,12 +32,15 @@ x-etcd: &etcd
 
 x-ftkit: &ftkit
   image: ftkit:latest
-  build: .
+  # Only the service `dashboard` builds the image. Several builds under one tag would replace each other.
+  pull_policy: never
   init: true
+  volumes: ["checkpoints:/checkpoints"]
   environment: &settings
     FTKIT_ETCD: ${FTKIT_ETCD:-http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379}
     FTKIT_JOB: ${FTKIT_JOB:-compose}
-    # After training has finished, new trainers exit at once. To train again, export FTKIT_RUN_ID=2 or run `down -v`.
+    # After training has finished, new trainers exit at once. To train again, run `down -v`.
+    # To train longer, export FTKIT_RUN_ID=2 and a larger STEPS.
     FTKIT_RUN_ID: ${FTKIT_RUN_ID:-}
     # The replicas authenticate each other with this token. If it is empty, the first replica generates a token and
     # stores it in etcd, where any client can read it. To set your own: export FTKIT_TOKEN=$(openssl rand -hex 16)
@@ -40,6 +48,8 @@ x-ftkit: &ftkit
     FTKIT_MIN_REPLICAS: ${FTKIT_MIN_REPLICAS:-1}
     # The first step waits up to a minute for all three trainers. Later steps need only FTKIT_MIN_REPLICAS.
     FTKIT_EXPECTED_REPLICAS: ${FTKIT_EXPECTED_REPLICAS:-3}
+    # The job resumes from here if all replicas are lost or stopped.
+    FTKIT_CHECKPOINT_DIR: ${FTKIT_CHECKPOINT_DIR:-/checkpoints/${FTKIT_JOB:-compose}}
     OMP_NUM_THREADS: "1"
     # FTKIT_BIND is not needed. etcd is not on loopback, so each replica listens on and advertises the address of the
     # interface that reaches etcd, which is the container's address.
@@ -75,7 +85,6 @@ x-ftkit: &ftkit
     FTKIT_MAX_RETRIES: ${FTKIT_MAX_RETRIES:-}
     FTKIT_INIT_SYNC: ${FTKIT_INIT_SYNC:-}
     FTKIT_DIGEST_EVERY: ${FTKIT_DIGEST_EVERY:-}
-    FTKIT_CHECKPOINT_DIR: ${FTKIT_CHECKPOINT_DIR:-}
     FTKIT_CHECKPOINT_EVERY: ${FTKIT_CHECKPOINT_EVERY:-}
     FTKIT_CHECKPOINT_INTERVAL: ${FTKIT_CHECKPOINT_INTERVAL:-}
     FTKIT_CHECKPOINT_KEEP: ${FTKIT_CHECKPOINT_KEEP:-}
@@ -174,6 +183,7 @@ services:
   # The dashboard has no password, so it is published only on loopback. For remote access: ssh -L 8275:127.0.0.1:8275 HOST
   dashboard:
     <<: *ftkit
+    build: .
     entrypoint: [ftkit]
     command: [dashboard, "--listen=0.0.0.0:8275", --allow-host=dashboard]
     ports: ["127.0.0.1:8275:8275"]
@@ -189,14 +199,15 @@ services:
     volumes: ["./examples/deploy/monitoring:/etc/prometheus:ro,z"]
 
   # `up` does not start this service. Use: docker compose run --rm ftkit <command>
+  # It does not depend on the etcd services, because `run` would then restart a killed server and wait for it.
   ftkit:
     <<: *ftkit
     profiles: [tools]
     entrypoint: [ftkit]
     command: [status]
-    depends_on: *etcd-is-healthy
 
 volumes:
+  checkpoints:
   etcd-1:
   etcd-2:
   etcd-3:

@@ -1,6 +1,7 @@
 """Validate docker-compose.yml, and run its services without containers.
 
 The services' commands and variables are run as local processes; only addresses and folders differ.
+tests/deploy/test_compose.py runs the file on a container engine.
 """
 
 import ast
@@ -44,6 +45,7 @@ SERVICE_KEYS = {
         "image",
         "init",
         "profiles",
+        "pull_policy",
     ),
     *("ports", "restart", "shm_size", "stop_grace_period", "volumes"),
 }
@@ -56,8 +58,10 @@ SHORT = {"STEPS": "160", "STEP_TIME": "0.1"}
 
 def filled_in(text: str) -> str:
     """Replace ${NAME:-default} as compose does."""
-    pattern = r"\$\{(\w+)(?::-([^}]*))?\}"
-    return re.sub(pattern, lambda m: SHORT.get(m[1]) or m[2] or "", text).replace("$$", "$")
+    innermost = re.compile(r"\$\{(\w+)(?::-([^${}]*))?\}")
+    while innermost.search(text):
+        text = innermost.sub(lambda m: SHORT.get(m[1]) or m[2] or "", text)
+    return text.replace("$$", "$")
 
 
 def environment(name: str) -> dict[str, str]:
@@ -144,7 +148,20 @@ def test_scaled_trainers_match_the_others_and_use_their_container_names():
 def test_only_up_to_date_commands_are_offered():
     tool = SERVICES["ftkit"]
     assert tool["profiles"] == ["tools"]
+    assert "depends_on" not in tool, "`run` would restart a killed etcd server"
     assert "profiles" not in SERVICES["trainer-0"]
+
+
+def test_one_service_builds_the_image_and_no_service_pulls_it():
+    ours = [service for service in SERVICES.values() if service["image"] == "ftkit:latest"]
+    assert [service.get("profiles") for service in ours if "build" in service] == [None]
+    assert {service["pull_policy"] for service in ours} == {"never"}
+
+
+def test_the_checkpoints_are_on_a_volume_that_the_trainer_may_write():
+    assert environment("trainer-0")["FTKIT_CHECKPOINT_DIR"] == "/checkpoints/compose"
+    assert SERVICES["trainer-0"]["volumes"] == ["checkpoints:/checkpoints"]
+    assert "--owner=trainer /checkpoints" in (ROOT / "Dockerfile").read_text(encoding="utf-8")
 
 
 def test_the_dashboard_is_published_on_localhost_only():
@@ -182,7 +199,10 @@ def test_the_image_installs_the_dependencies_first():
     dockerfile = (ROOT / "Dockerfile").read_text(encoding="utf-8")
     listed = set(re.search(r"^ +(torch .+)$", dockerfile, flags=re.M).group(1).split())
     project = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
-    lists = [re.search(rf"^{key} = (\[.*?\])", project, re.M | re.S) for key in ("dependencies", "examples")]
+    lists = [
+        re.search(rf"^{key} = (\[.*?\])", project, re.M | re.S)
+        for key in ("dependencies", "dashboard", "examples")
+    ]
     needed = [item for found in lists for item in ast.literal_eval(found.group(1))]
     assert {re.split(r"[>=<; ]", item)[0] for item in needed} == listed
 
@@ -216,6 +236,7 @@ class Here:
                 text = text.replace(f"{anyone}:{port}", self.addresses.get(f"{name}:{port}", ""))
         for there, here in self.addresses.items():
             text = text.replace(there, here)
+        text = text.replace("/checkpoints", str(self.folder / "checkpoints"))
         return text.replace("/var/lib/etcd", str(self.folder / name))
 
     def variables(self, name: str) -> dict[str, str]:
