@@ -33,8 +33,10 @@ docs/gpus
 docs/local-training
 docs/transport
 docs/operations
+docs/network
 docs/monitoring
 docs/schedulers
+docs/compose
 docs/preemptible
 docs/chaos
 docs/upgrading
