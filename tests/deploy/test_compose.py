@@ -124,6 +124,7 @@ def test_every_command_of_the_header_does_what_it_says(cluster):
     cluster.containers.compose("run", "--rm", "ftkit", "doctor", "--no-torch")
     cluster.containers.compose("run", "--rm", "ftkit", "drain", "trainer-0")
     cluster.wait_for_steps({"trainer-2"})
+    assert "trainer-0" in cluster.containers.compose("run", "--rm", "ftkit", "watch", "--for=2").stdout
 
     reached = cluster.board()["step"]
     cluster.next_command("down")
