@@ -276,6 +276,7 @@ class HTTPTransport(DeprecatedHTTPNames):
         *,
         deadline_s: float,
         progress: Callable[[Progress], None] | None = None,
+        reuse: bool = False,
     ) -> object:
         """Receive this rank's part of a sharded state into `into`, resharding it if necessary.
 
@@ -284,7 +285,7 @@ class HTTPTransport(DeprecatedHTTPNames):
 
         The DTensors (FSDP2) in `into` must already exist. They may be sharded differently than at the
         sources, or may be unsharded. Only the bytes that this rank needs are fetched. Contiguous slices are
-        received directly in place.
+        received directly in place. With `reuse`, such slices are not fetched if `into` already holds them.
         """
         fetch = ShardedFetch(
             shards,
@@ -294,6 +295,7 @@ class HTTPTransport(DeprecatedHTTPNames):
             deadline_s=deadline_s,
             progress=progress,
             prefer=zlib.crc32(self.address.encode()),  # spreads the ranks over the sources
+            reuse=reuse,
         )
         return self._run(fetch)
 

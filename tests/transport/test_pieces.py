@@ -67,6 +67,21 @@ def test_tensors_on_a_device_are_compared_too(make_transport, assert_same, monke
     assert seen[-1].sources[0].bytes_received == 400 * KB
 
 
+def test_resharding_fetches_only_the_slices_that_differ(make_transport, assert_same):
+    state, into = adapted()
+    for name in ("frozen", "trained"):
+        state[name], into[name] = (noise(9 * KB * KB).view(KB, -1).t() for _ in range(2))
+    into["frozen"], into["trained"] = state["frozen"].contiguous(), into["trained"].contiguous()
+    into["5.base"][-1] += 1
+    source, seen = make_transport(), []
+    source.publish("v", state)
+    make_transport().fetch_shards(
+        [[source.address]], "v", into, deadline_s=30, reuse=True, progress=seen.append
+    )
+    assert_same(into, state)
+    assert sum(each.bytes_received for each in seen[-1].sources) == (400 + 150 + 9 * KB) * KB
+
+
 def test_another_source_sends_the_checksums_if_the_first_fails(make_transport, make_proxy, assert_same):
     state, into = adapted()
     sources = [make_transport(), make_transport()]

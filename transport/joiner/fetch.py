@@ -105,11 +105,16 @@ class Fetch:
         """Fetch the state and return it."""
         try:
             destination = self._make_destination(self.open())
-            if not (self._reuse and self._receive_missing(destination)):
-                self.receive(destination)
+            self.receive(destination)
         finally:
             self.end()
         return destination.result()
+
+    def receive(self, destination: Destination, selection: Selection | None = None) -> None:
+        """Receive the whole state, or only `selection`, into the destination."""
+        self._context.manifest, self._context.selection = destination.manifest, selection
+        if not (self._reuse and self._receive_missing(destination)):
+            self._receive(destination)
 
     def _receive_missing(self, destination: Destination) -> bool:
         """Receive only the pieces that the destination lacks. Return False if it holds too few to bother."""
@@ -139,9 +144,14 @@ class Fetch:
             memory = memories[piece.block]
             assert memory is not None, "only pieces that have a place are chosen"
             places.append(memory[piece.low : piece.high])
-        self._context.part = part
-        self._context.bytes_skipped = sum(piece.nbytes for piece in compress(pieces, present))
-        self.receive(Destination.of_blocks(part.manifest, places))
+        context, manifest = self._context, part.manifest
+        if context.selection is None:
+            context.part = part
+        else:
+            context.selection = context.selection.narrow(part)
+            manifest = context.selection.manifest
+        context.bytes_skipped = sum(piece.nbytes for piece in compress(pieces, present))
+        self._receive(Destination.of_blocks(manifest, places))
 
     def open(self) -> Manifest:
         """Contact the sources, and wait until one of them has the requested version.
@@ -158,11 +168,9 @@ class Fetch:
         context.found = time.monotonic()
         return context.manifest
 
-    def receive(self, destination: Destination, selection: Selection | None = None) -> None:
-        """Receive the whole state, or only `selection`, into the destination."""
-        context, manifest = self._context, destination.manifest
-        context.manifest, context.selection = manifest, selection
-        context.destination = destination
+    def _receive(self, destination: Destination) -> None:
+        context, manifest, selection = self._context, destination.manifest, self._context.selection
+        context.manifest, context.destination = manifest, destination
         if selection is None:
             self._meet_joiners(manifest, destination)
         with context.changed:

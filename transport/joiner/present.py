@@ -1,15 +1,17 @@
 """Find the pieces of a state that the joiner's tensors already hold, so that only the others are fetched.
 
-The joiner first compares a few bytes of every piece with a source. That rules out nearly all trained tensors
-without hashing them. Both sides then hash the remaining pieces at the same time. A piece counts as present
-only if the checksums of its whole content are equal.
+The joiner first compares a few bytes of every large piece with a source. That rules out nearly all trained
+tensors without hashing them. Both sides then hash the remaining pieces at the same time. A piece counts as
+present only if the checksums of its whole content are equal.
 """
 
 from __future__ import annotations
 
 import logging
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
+from itertools import accumulate, compress
 from typing import Final
 
 import torch
@@ -17,6 +19,7 @@ import torch
 from transport.joiner.ask import TROUBLE, ask, checked_body
 from transport.joiner.context import FetchContext, Over, Source
 from transport.joiner.link import Garbled
+from transport.source import rows
 from transport.state.manifest import HASH_BYTES, checksum
 from transport.state.pieces import MAX_PIECES, Known, Piece, dump_choice
 from transport.state.staging import read_memory
@@ -24,6 +27,8 @@ from transport.state.staging import read_memory
 logger = logging.getLogger(__name__)
 
 POLL_S: Final = 0.1
+SMALL: Final = 128 << 10
+"""The size in bytes up to which a piece is hashed without a probe, which would take as long."""
 PUBLISH_S: Final = 1.0
 """How many seconds a source may take to publish the state before the next source is asked."""
 
@@ -51,11 +56,17 @@ class Comparison:
 
     def run(self) -> list[bool]:
         """Return for each piece whether the local memory already has the source's content."""
-        exists = [self._memories[piece.block] is not None for piece in self._pieces]
-        if len(exists) > MAX_PIECES:
-            return [False] * len(exists)
-        likely = self._equal(exists, "probes", lambda piece: self._hash(piece.probe()))
-        return self._equal(likely, "pieces", self._checksum)
+        pieces = self._pieces
+        if len(pieces) > MAX_PIECES:
+            return [False] * len(pieces)
+        chosen = [self._memories[piece.block] is not None and piece.nbytes > HASH_BYTES for piece in pieces]
+        # A probe saves nothing for a piece whose checksum is cheap or already known.
+        probed = [
+            c and p.nbytes > SMALL and not self._known(p.block) for p, c in zip(pieces, chosen, strict=True)
+        ]
+        alike = self._equal(probed, probes=True)
+        likely = [a if p else c for a, p, c in zip(alike, probed, chosen, strict=True)]
+        return self._equal(likely, probes=False)
 
     def _memory(self, block: int) -> torch.Tensor:
         memory = self._memories[block]
@@ -69,10 +80,11 @@ class Comparison:
         known = self._known(piece.block)
         if known:
             return known[piece.low // self._chunk]
-        self._check()
+        if piece.nbytes > SMALL:
+            self._check()
         return self._hash(piece)
 
-    def _equal(self, chosen: list[bool], route: str, own: Callable[[Piece], bytes]) -> list[bool]:
+    def _equal(self, chosen: list[bool], *, probes: bool) -> list[bool]:
         """Compare the chosen pieces. A piece whose checksum no source has sent counts as different."""
         context, numbers = self._context, [number for number, flag in enumerate(chosen) if flag]
         if not numbers:
@@ -81,7 +93,7 @@ class Comparison:
 
         def collect() -> None:
             try:
-                theirs = self._ask_sources(route, chosen, numbers)
+                theirs = self._ask_sources(probes, dump_choice(chosen), numbers)
             except Over:
                 return
             except Exception as error:
@@ -92,7 +104,8 @@ class Comparison:
                 context.changed.notify_all()
 
         context.start_thread(collect)
-        ours = [own(self._pieces[number]) for number in numbers]
+        pieces = compress(self._pieces, chosen)
+        ours = [self._hash(piece.probe()) if probes else self._checksum(piece) for piece in pieces]
         while not answers:
             self._check()
             with context.changed:
@@ -102,27 +115,28 @@ class Comparison:
             equal[number] = mine == other
         return equal
 
-    def _ask_sources(self, route: str, chosen: list[bool], numbers: list[int]) -> list[bytes]:
+    def _ask_sources(self, probes: bool, choice: str, numbers: list[int]) -> list[bytes]:
         """Get the checksums from the source that sent the manifest, or from the others if it fails."""
         context = self._context
         found: list[bytes] = []
         for source in sorted(context.sources, key=lambda source: source is not context.reference):
             try:
                 if source.dead is None:
-                    for batch in self._ask(source, route, chosen, numbers[len(found) :]):
+                    for batch in self._ask(source, probes, choice, numbers[len(found) :]):
                         found += batch
                     break
             except TROUBLE as error:
                 logger.info("source %s did not send checksums: %r", source.address, error)
         return found
 
-    def _ask(self, source: Source, route: str, chosen: list[bool], rest: list[int]) -> Iterator[list[bytes]]:
+    def _ask(self, source: Source, probes: bool, choice: str, rest: list[int]) -> Iterator[list[bytes]]:
         """Yield the checksums in batches. A source answers with as many as it can compute in a moment."""
-        context, query = self._context, f"{route}?of={dump_choice(chosen)}&wait={PUBLISH_S}"
+        context = self._context
         link, headers = context.new_link(source), {"If-Match": f'"{context.etag}"'}
         try:
             while rest:
-                reply = ask(link, context.version, f"{query}&first={rest[0]}", headers, wait_s=PUBLISH_S)
+                query = f"{self._query(probes, choice, rest)}&wait={PUBLISH_S}"
+                reply = ask(link, context.version, query, headers, wait_s=PUBLISH_S)
                 raw = checked_body(link, reply, HASH_BYTES * len(rest))
                 if not raw or len(raw) % HASH_BYTES:
                     raise Garbled("the source sent an incomplete checksum")
@@ -130,3 +144,12 @@ class Comparison:
                 rest = rest[len(raw) // HASH_BYTES :]
         finally:
             context.drop_link(link)
+
+    def _query(self, probes: bool, choice: str, rest: list[int]) -> str:
+        """Return the request for the next checksums. When resharding, it names slices instead of pieces."""
+        selection = self._context.selection
+        if selection is None:
+            return f"{'probes' if probes else 'pieces'}?of={choice}&first={rest[0]}"
+        pieces = [self._pieces[n].probe() if probes else self._pieces[n] for n in rest[: rows.MAX_ITEMS]]
+        fitting = bisect_right(list(accumulate(piece.nbytes for piece in pieces)), rows.MAX_BYTES)
+        return f"rows?digest=each&at={rows.dump(list(map(selection.rows_of, pieces[:fitting])))}"

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 import torch
+from msgspec.structs import replace
 
 from transport.errors import StateMismatch
 from transport.source import rows
@@ -23,6 +24,7 @@ from transport.state.boxes import Box, cover, pieces
 from transport.state.dtypes import DTYPES, ITEMSIZES
 from transport.state.manifest import DEFAULT_CHUNK, MIN_CHUNK, Block, Manifest, TensorEntry, held_box
 from transport.state.match import Target, match
+from transport.state.pieces import Part, Piece
 from transport.state.tree import unflatten
 
 PIECE: Final = 8 << 20
@@ -59,6 +61,17 @@ class Selection:
             start = stop
             index += 1
         return rows.dump(result)
+
+    def rows_of(self, piece: Piece) -> Rows:
+        """Return the bytes of the source's state that make up a piece of this selection."""
+        return self.items[piece.block].part(piece.low, piece.high)
+
+    def narrow(self, part: Part) -> Selection:
+        """Return the selection of only these pieces. The caller provides the memory to receive them into."""
+        manifest = part.manifest
+        chunk = _chunk(manifest.blocks, manifest.size)
+        narrowed = replace(manifest, etag=self.manifest.etag, chunk=chunk)
+        return Selection(narrowed, [], list(map(self.rows_of, part.pieces)))
 
 
 @dataclass(slots=True)

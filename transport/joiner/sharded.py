@@ -36,6 +36,7 @@ class ShardedFetch:
         deadline_s: float,
         progress: Callable[[Progress], None] | None,
         prefer: int,
+        reuse: bool = False,
     ) -> None:
         if not shards:
             raise ValueError("a fetch needs at least one shard")
@@ -46,7 +47,15 @@ class ShardedFetch:
         settings = replace(settings, streams=max(1, settings.streams // len(shards)))
         # Each shard has two fetches: one for its large parts and one for its small parts.
         self._fetches = [
-            Fetch(sources, version, None, settings, deadline_s=deadline_s, progress=self._reporter(number))
+            Fetch(
+                sources,
+                version,
+                None,
+                settings,
+                deadline_s=deadline_s,
+                progress=self._reporter(number),
+                reuse=reuse,
+            )
             for number, sources in enumerate(sources for sources in shards for _ in range(2))
         ]
 

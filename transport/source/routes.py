@@ -7,7 +7,8 @@ bytes. All routes are under `/v1/<version>/`, where the version is percent-encod
     hashes?first=a&last=b    the checksums of chunks a up to b, 16 bytes each
     state.safetensors        the whole state as a file
     data                     the data section as it lies in memory, which is identical at all sources
-    rows?at=...              slices of tensors (see `rows.py`), or their checksum with `&digest=1`
+    rows?at=...              slices of tensors (see `rows.py`); their checksum with `&digest=1`,
+                             or one checksum per slice with `&digest=each`
     sent?group=g&to=r&tag=t  no data; sends the data section to a rank of a process group (see `pg.py`)
     pieces?of=c&first=a      the checksums of the chosen pieces from piece a on; see `state/pieces.py`
     probes?of=c&first=a      the same, but each checksum covers only a few bytes of its piece
@@ -255,6 +256,8 @@ def _rows(request: Request, publication: Publication) -> Response:
     if not all(publication.has(item.offset, item.end) for item in items):
         return error(404, "some of the requested bytes are no longer served", latest=None)
     with publication.memory.reading(lambda: None) as memory:
+        if request.query.get("digest") == "each":
+            return _checked(b"".join(xxhash.xxh3_128_digest(rows.gather([i], memory.views)) for i in items))
         raw = rows.gather(items, memory.views)
     if request.query.get("digest") == "1":
         return _checked(xxhash.xxh3_128_digest(raw))
