@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_statistics, versions
-from ftkit.runtime.digest import checksum
+from ftkit.runtime.digest import KnownSum, checksum
 
 _SMALL_BYTES = 4096
 """The number of bytes at the start of each CPU buffer that are checked for changes in every step.
@@ -50,9 +50,9 @@ class Mark(NamedTuple):
     checksum: int
 
     @classmethod
-    def of(cls, tensor: torch.Tensor) -> Mark:
-        """Return the fingerprint of a buffer. Computing the checksum reads the whole buffer."""
-        return cls(tensor, tensor.shape, _stamp(tensor), checksum([tensor]))
+    def of(cls, tensor: torch.Tensor, known: KnownSum) -> Mark:
+        """Return the fingerprint of a buffer. This reads the whole buffer unless its sum is `known`."""
+        return cls(tensor, tensor.shape, _stamp(tensor), checksum([tensor], known))
 
     def matches(self, tensor: torch.Tensor) -> bool:
         """Return True if `tensor` appears not to have changed since this fingerprint was taken.

@@ -158,7 +158,7 @@ class Buffers:
             return
         self._enter_step()
         if self._known.marks is None:
-            self._known = self._before = replace(self._known, marks=_marks(self._table.slots()))
+            self._known = self._before = replace(self._known, marks=self._marks(self._table.slots()))
         if broadcasts and self._communicates():
             if not all(layout.is_statistic for layout in self._known.changing.values()):
                 self._broadcast()
@@ -186,7 +186,7 @@ class Buffers:
         if self._known.has_peer_surprise:
             return True
         if marks is None:  # no forward pass was seen since the model was wrapped or healed
-            self._known = replace(self._known, marks=_marks(slots))
+            self._known = replace(self._known, marks=self._marks(slots))
         elif not all(n in changing or (n in marks and marks[n].matches(s.tensor)) for n, s in slots.items()):
             return True
         return not all(name in slots and _layout(slots[name]) == layout for name, layout in changing.items())
@@ -291,8 +291,8 @@ class Buffers:
 
         def is_new(mark: Mark, tensor: torch.Tensor) -> bool:
             if is_early:
-                return _has_changed(mark, Mark.of(tensor))
-            return not mark.matches(tensor) and mark.checksum != Mark.of(tensor).checksum
+                return _has_changed(mark, self._mark(tensor))
+            return not mark.matches(tensor) and mark.checksum != self._mark(tensor).checksum
 
         return known.has_peer_surprise or any(
             name in marks
@@ -302,6 +302,12 @@ class Buffers:
             and is_new(marks[name], slot.tensor)
             for name, slot in self._table.slots().items()
         )
+
+    def _mark(self, tensor: torch.Tensor) -> Mark:
+        return Mark.of(tensor, self._engine.state.checksums.total)
+
+    def _marks(self, slots: Mapping[str, Slot]) -> dict[str, Mark]:
+        return {name: self._mark(slot.tensor) for name, slot in slots.items()}
 
     def _make_backup(self) -> Backup:
         slots, known = self._table.slots(), self._known
@@ -321,7 +327,7 @@ class Buffers:
         from the broadcast if it has not changed since the last comparison.
         """
         slots, known = self._table.slots(), self._known
-        marks = _marks(slots)
+        marks = self._marks(slots)
         before = marks if known.marks is None else known.marks
         keeps = not forgets or known.marks is None
         changed = {
@@ -430,10 +436,6 @@ def _key(name: str, slot: Slot) -> int:
 
 def _layout(slot: Slot) -> _Layout:
     return _Layout(slot.tensor.shape, slot.tensor.dtype, slot.is_statistic)
-
-
-def _marks(slots: Mapping[str, Slot]) -> dict[str, Mark]:
-    return {name: Mark.of(slot.tensor) for name, slot in slots.items()}
 
 
 def _has_changed(before: Mark, now: Mark) -> bool:

@@ -84,7 +84,7 @@ class ForwardWrites:
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
         if summed:
-            self._checksums = {p: checksum([p]) for p in summed - self._written if p in self._names}
+            self._checksums = {p: self._checksum(p) for p in summed - self._written if p in self._names}
         self._versions = versions(self._watched)
 
     def after_forward(self) -> bool:
@@ -101,8 +101,11 @@ class ForwardWrites:
             self.add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
         if self._checksums:
             checksums, self._checksums = self._checksums, {}
-            self.add(p for p, old in checksums.items() if checksum([p]) != old)
+            self.add(p for p, old in checksums.items() if self._checksum(p) != old)
         return True
+
+    def _checksum(self, parameter: torch.Tensor) -> int:
+        return checksum([parameter], self._engine.state.checksums.total)
 
     def roll_back(self) -> None:
         """After a failed step, restore the parameters that the forward pass was known to modify."""

@@ -70,6 +70,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     straggler: Straggler | None = None
     """How slow the group is, if it is consistently slower than the others."""
     bytes_healed: int | None = None
+    transfer: tuple[int, int] | None = None
+    """The finished and the total bytes of a long state transfer to this group, while it runs."""
     inner_steps: int | None = None
     """The number of local optimizer steps in DiLoCo or LocalSGD.
 
@@ -421,6 +423,7 @@ def _member(
         recovery_s=stats.recovery_s if has_times else None,
         straggler=stats.straggler,
         bytes_healed=stats.bytes_healed if stats.time else None,
+        transfer=stats.transfer if stats.transfer[1] else None,
         inner_steps=stats.inner_steps or None,
         inner_steps_per_s=stats.inner_steps_per_s or None,
         phase=stats.phase if job.quorum is None or stats.time >= job.quorum.time else "",
@@ -474,6 +477,9 @@ def _standing(
 def remark(member: Member) -> str:
     """Combine all remarks about a member into one string."""
     heals = f"heals from {', '.join(member.heals_from[:8])}" if member.heals_from else ""
+    if member.transfer is not None:
+        done, total = member.transfer
+        heals = f"{heals or 'copies unchanged tensors'}: {100 * done // total} % of {total / 1e6:.0f} MB"
     section = f"in section {member.section!r}" if member.section else ""
     slow = "" if member.straggler is None else f"straggler: {member.straggler}"
     return "; ".join(filter(None, (heals, slow, section, member.behind, member.note)))

@@ -53,6 +53,8 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     straggler: Straggler | None = None
     """How slow this replica is, if it is consistently slower than the others."""
     bytes_healed: int = 0
+    transfer: tuple[int, int] = (0, 0)
+    """The finished and the total bytes of a long state transfer to this replica, while it runs."""
     inner_steps: int = 0
     """The number of local optimizer steps with LocalSGD or DiLoCo.
 

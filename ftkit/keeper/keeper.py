@@ -41,8 +41,17 @@ from ftkit.keeper.progress import ProgressReader, RankProgress, StepPhase
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
 from ftkit.keeper.reachability import Reachability
 from ftkit.keeper.replica_group import ReplicaGroup
+from ftkit.keeper.sources import choose_sources
 from ftkit.keeper.stack_requests import StackRequests
-from ftkit.keeper.stats import StallClock, StatsSchedule, StepTimes, derive, describe_behind
+from ftkit.keeper.stats import (
+    StallClock,
+    StatsSchedule,
+    StepTimes,
+    derive,
+    describe_behind,
+    transfer_news,
+    transfer_of,
+)
 from transport.net import Peer
 
 logger = logging.getLogger(__name__)
@@ -61,6 +70,8 @@ _FOLLOW_S = 0.05
 
 The ranks of a group usually all leave at the same step.
 """
+_LISTING_S = 0.02
+"""The seconds between two checks of whether etcd has listed the members."""
 _RECOVERY_S = 0.1
 """The seconds by which a dead group's keeper delays its cleanup.
 
@@ -343,6 +354,8 @@ class Keeper:
                 tell(peer, answer)
         elif isinstance(message, msg.CheckpointReport):
             self._checkpoints.hear(message)
+        elif isinstance(message, msg.AskSources):
+            self._tell_sources(peer, rank)
         elif isinstance(message, ev.Goodbye):
             self._group.goodbyes[rank] = message
             if not message.planned:
@@ -351,6 +364,12 @@ class Keeper:
         else:
             self._group.hear(rank, message)
             self._feed_group()
+
+    def _tell_sources(self, peer: Peer, rank: int) -> None:
+        if self._core.seen.is_complete():
+            tell(peer, choose_sources(self._core.seen, self._group.ready().record, rank))
+        elif self._rank_of(peer) is not None:
+            self._loop.call_later(_LISTING_S, self._tell_sources, peer, rank)
 
     def _rank_of(self, peer: Peer) -> int | None:
         return next((rank for rank, its in self._ranks.items() if its is peer), None)
@@ -440,9 +459,12 @@ class Keeper:
         totals = self._totals() if self._speaks else None
         # While the group waits for a quorum, the stored totals must include its last step.
         routine = (bool(stalled_s), section, is_straggler, totals and first.phase is StepPhase.WAITING)
-        last = self._stats.due(first, (*news, bool(hang), bool(self._checkpoints.error)), routine, now)
+        ranks = [self._read_progress(rank) for rank in range(self._settings.group_world_size)]
+        transfer = transfer_of(ranks)
+        last = self._stats.due(
+            first, (*news, transfer_news(*transfer), bool(hang), bool(self._checkpoints.error)), routine, now
+        )
         if last is not None:
-            ranks = [self._read_progress(rank) for rank in range(self._settings.group_world_size)]
             behind = describe_behind(ranks, self._stopped, now)
             stats = self._times.add_to(derive(self._name, self._incarnation, *last, first, behind), now)
             self._core.writer.submit(
@@ -451,6 +473,7 @@ class Keeper:
                     section=section,
                     stalled_s=stalled_s,
                     hang=hang,
+                    transfer=transfer,
                     checkpoint_error=self._checkpoints.error,
                 )
             )

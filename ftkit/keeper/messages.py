@@ -209,5 +209,24 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
     """Whether this group stores `step` and `time` in etcd for the whole job."""
 
 
-ToKeeper: TypeAlias = Hello | Moved | Size | Timings | WhoRemains | CheckpointReport | RankEvent
-ToRank: TypeAlias = Welcome | Stored | RankEffect | Heartbeat | Remaining | Refused | Gone
+class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):
+    """A rank's question which replicas it can copy unchanged tensors from before it requests a quorum."""
+
+
+class Source(msgspec.Struct, frozen=True):
+    """A member of the current quorum, with the transport address of its rank that matches the asking rank."""
+
+    replica_id: str
+    address: str
+    shards_alike: bool
+
+
+class Sources(msgspec.Struct, frozen=True, tag="sources"):
+    """The keeper's answer to `AskSources`, with the best source first."""
+
+    quorum_id: int
+    sources: tuple[Source, ...]
+
+
+ToKeeper: TypeAlias = Hello | AskSources | Moved | Size | Timings | WhoRemains | CheckpointReport | RankEvent
+ToRank: TypeAlias = Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Refused | Gone

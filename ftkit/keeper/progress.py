@@ -24,7 +24,7 @@ from ftkit.keeper.robust_mutex import SIZE, RobustMutex
 logger = logging.getLogger(__name__)
 
 _SLOT = 256
-_RECORD = struct.Struct("<Qqqiidqqqqq?id48sQ")
+_RECORD = struct.Struct("<Qqqiidqqqqq?iqqd48sQ")
 """The binary layout of one `RankProgress` in shared memory.
 
 The write counter `mark` is stored twice, at the start and at the end. If a reader sees two different
@@ -78,6 +78,9 @@ class RankProgress(msgspec.Struct):
 
     That background thread keeps `pending` and `blocked` up to date.
     """
+    transfer_done: int = 0
+    transfer_total: int = 0
+    """The size in bytes of a long state transfer to this rank, or 0. `transfer_done` bytes have arrived."""
     section_s: float = 0.0
     """The time limit in seconds of the `Manager.section` block that the script is in, or 0 for none."""
     section: bytes = b""

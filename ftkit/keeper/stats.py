@@ -92,6 +92,17 @@ class StepTimes:
         return msgspec.structs.replace(stats, straggler=latest.straggler, **means)
 
 
+def transfer_of(ranks: Sequence[RankProgress | None]) -> tuple[int, int]:
+    """Return the finished and the total bytes of the long state transfers to the ranks on this machine."""
+    known = [progress for progress in ranks if progress is not None]
+    return sum(p.transfer_done for p in known), sum(p.transfer_total for p in known)
+
+
+def transfer_news(done: int, total: int) -> int:
+    """Return a value that changes when a transfer starts or ends, and with each twentieth of it."""
+    return 20 * done // total if total else -1
+
+
 def describe_behind(ranks: Sequence[RankProgress | None], stopped: Set[int], now: float) -> str:
     """Describe the ranks that the rest of the group is waiting for, or return "" if there are none.
 

@@ -29,6 +29,12 @@ _HALVES = {**_INTEGERS, 8: torch.int32}
 An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be lost in the sum modulo `WRAP`.
 """
 
+KnownSum = Callable[[torch.Tensor], int | None]
+"""A function that returns the sum of a tensor's memory if that is known without reading the tensor.
+
+A hash does not depend on which sums are known.
+"""
+
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
 
@@ -37,6 +43,7 @@ def digest(
     parameters: Iterable[torch.Tensor],
     optimizers: Iterable[torch.optim.Optimizer],
     exempt: Container[torch.Tensor] = frozenset(),
+    known: KnownSum = lambda tensor: None,
 ) -> int:
     """Return a hash of the parameters and their optimizer state.
 
@@ -48,10 +55,12 @@ def digest(
     sums: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
     with torch.no_grad():
         for parameter, whole in _replicated(parameters, optimizers, exempt):
-            for tensor in _plain([whole]):
+            for tensor in plain_tensors([whole]):
                 if tensor.nbytes < _SMALL:
                     kind = tensor.device, tensor.dtype, whole is parameter
                     small[kind].append(tensor.reshape(-1))
+                elif (found := known(tensor)) is not None:
+                    sums[tensor.device].append(torch.tensor(found, device=tensor.device))
                 else:
                     sums[tensor.device].append(_sum(tensor))
         for (device, dtype, _), tensors in small.items():
@@ -61,13 +70,13 @@ def digest(
         return digest_of(n for parts in sums.values() for n in torch.stack(parts).tolist() if n)
 
 
-def checksum(tensors: Iterable[torch.Tensor]) -> int:
+def checksum(tensors: Iterable[torch.Tensor], known: KnownSum = lambda tensor: None) -> int:
     """Return one hash for a sequence of tensors.
 
     The memory of each tensor is summed, and the sums are hashed in order. Tensors of zeros do not affect the
     result.
     """
-    sums = (int(_sum(tensor)) for tensor in _plain(tensors))
+    sums = (int(_sum(t)) if (found := known(t)) is None else found for t in plain_tensors(tensors))
     return digest_of(number for number in sums if number)
 
 
@@ -76,6 +85,7 @@ def total(
     optimizers: Iterable[torch.optim.Optimizer],
     counts: Callable[[torch.Tensor, torch.Tensor], bool],
     exempt: Container[torch.Tensor] = frozenset(),
+    remember: Callable[[torch.Tensor, Callable[[torch.Tensor], int]], int] = lambda tensor, add: add(tensor),
 ) -> int:
     """Return this rank's part of a hash that is the same for every sharding layout.
 
@@ -83,14 +93,19 @@ def total(
     times as long as `digest`.
 
     `counts(parameter, tensor)` returns True if this rank is responsible for hashing `tensor`. That tensor is
-    either the parameter itself or a part of the parameter's optimizer state.
+    either the parameter itself or a part of the parameter's optimizer state. `remember(tensor, function)` may
+    return an earlier result of the function for a tensor that has not changed.
     """
     found = 0
     with torch.no_grad():
         for parameter, tensor in _replicated(parameters, optimizers, exempt):
-            for part in _plain([tensor]) if counts(parameter, tensor) else ():
-                found += int(_flat(part).view(_HALVES.get(part.dtype.itemsize, torch.uint8)).sum())
+            for part in plain_tensors([tensor]) if counts(parameter, tensor) else ():
+                found += remember(part, _sum_elements)
     return found % WRAP
+
+
+def _sum_elements(tensor: torch.Tensor) -> int:
+    return int(_flat(tensor).view(_HALVES.get(tensor.dtype.itemsize, torch.uint8)).sum())
 
 
 def state_tensors(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> Iterator[torch.Tensor]:
@@ -131,7 +146,7 @@ def _tensors_in(value: object) -> Iterator[torch.Tensor]:
             yield from _tensors_in(item)
 
 
-def _plain(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+def plain_tensors(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     """Unwrap special tensors, and yield the ordinary dense tensors that hold their data.
 
     For example, a DTensor gives its local shard, and a sparse tensor gives its indices and values. Quantized
@@ -141,14 +156,14 @@ def _plain(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
         if hasattr(tensor, "__tensor_flatten__"):
             names, _ = tensor.__tensor_flatten__()
             parts = [getattr(tensor, name) for name in names]  # a DTensor also lists its mesh
-            yield from _plain(part for part in parts if isinstance(part, torch.Tensor))
+            yield from plain_tensors(part for part in parts if isinstance(part, torch.Tensor))
         elif torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
             continue
         elif tensor.layout is not torch.strided:
             sparse = tensor.detach().to_sparse(layout=torch.sparse_coo).coalesce()
-            yield from _plain([sparse.indices(), sparse.values()])
+            yield from plain_tensors([sparse.indices(), sparse.values()])
         elif tensor.is_quantized:
-            yield from _plain([tensor.int_repr()])
+            yield from plain_tensors([tensor.int_repr()])
         elif tensor.numel():
             plain = tensor.detach()
             if type(plain) is not torch.Tensor:

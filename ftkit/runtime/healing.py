@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -25,6 +24,8 @@ from ftkit.core.rank import Rank
 from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch
 from ftkit.runtime.connections import Connections, first_line
 from ftkit.runtime.state import Save, StateRegistry
+from ftkit.runtime.transfer_report import TransferReport
+from ftkit.runtime.unchanged.survey import Survey
 from transport import (
     DistributedTransport,
     HTTPTransport,
@@ -63,6 +64,12 @@ class Healer:
         self._group_rank = settings.group_rank
         self._timeout_s = settings.heal_timeout
         """The time limit for a whole state transfer. It applies to both receivers and senders."""
+        self.survey = None
+        """The record of the large tensors that do not change, if the transport can offer them to joiners."""
+        if isinstance(transport, HTTPTransport) and not settings.alone:
+            self.survey = Survey(state, transport)
+        self.show_progress: Callable[[int, int], None] = lambda done, total: None
+        """A callback that receives the finished and the total bytes of a long transfer."""
         self._lock = threading.Lock()
         self._name = ""
         """The name of the state that is being transferred."""
@@ -202,10 +209,13 @@ class Healer:
             state = self._state.save()  # before anything that may fail on only one rank (H5)
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
+            if self.survey is not None:
+                self.survey.saved(state)
             self._begin(plan.quorum_id, name)
             self._use_group(plan.quorum_id)
             if plan.heals:
-                received = self._receive(name, state, plan, records, rank)
+                with TransferReport(f"healing to version {plan.version}", self.show_progress) as report:
+                    received = self._receive(name, state, plan, records, rank, report)
                 is_rebuild = int(self._state.is_rebuild(received[0]))
             else:
                 changes = self._others_failed and self._state.beside_training and self.can_lend
@@ -255,6 +265,16 @@ class Healer:
             self._transport.withdraw()
         if isinstance(self._transport, DistributedTransport):
             self._transport.configure(None)
+
+    def step_ended(self) -> None:
+        """Look for tensors that the committed step has not changed, if that is due."""
+        if self.survey is not None:
+            self.survey.step_ended()
+
+    def close(self) -> None:
+        """Stop the background work on unchanged tensors."""
+        if self.survey is not None:
+            self.survey.close()
 
     def abort(self, quorum_id: int) -> None:
         """Cancel the state download that belongs to the quorum `quorum_id`, because that quorum has ended.
@@ -352,13 +372,18 @@ class Healer:
         self._transport.configure(group)
 
     def _receive(
-        self, name: str, into: dict[str, object], plan: Plan, records: Mapping[str, Record], rank: Rank
+        self,
+        name: str,
+        into: dict[str, object],
+        plan: Plan,
+        records: Mapping[str, Record],
+        rank: Rank,
+        report: TransferReport,
     ) -> tuple[object, Progress]:
         """Fetch the state, into the live tensors if possible, and return the state to load."""
         own = records[rank.replica_id].cut
         sources = _largest_alike(plan.sources, records, own)
         healing = [records[r].transports[self._group_rank] for r in plan.healing if records[r].cut == own]
-        told: deque[Progress] = deque(maxlen=1)
         transport = self._transport
         rank.begin_heal()
         if records[sources[0]].cut == own:
@@ -367,7 +392,7 @@ class Healer:
                 [records[r].transports[self._group_rank] for r in sources],
                 name,
                 deadline_s=self._timeout_s,
-                progress=told.append,
+                progress=report.update,
                 joiners=healing if len(healing) > 1 else (),
             )
             try:
@@ -378,13 +403,14 @@ class Healer:
         elif isinstance(transport, HTTPTransport):
             shards = list(zip(*(records[r].transports for r in sources), strict=True))
             state = transport.fetch_shards(
-                shards, name, into, deadline_s=self._timeout_s, progress=told.append
+                shards, name, into, deadline_s=self._timeout_s, progress=report.update, reuse=True
             )
         else:
             raise ConfigError(
                 "this transport cannot receive the state of a group with another sharding layout"
             )
-        return state, told[0]
+        assert report.last is not None, "a transport reports the end of a fetch"
+        return state, report.last
 
 
 def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:

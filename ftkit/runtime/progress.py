@@ -80,6 +80,11 @@ class ProgressReporter:
         self._now.phase = StepPhase.COMPUTE
         self._go_on()
 
+    def transfer(self, done: int, total: int) -> None:
+        """Record how many of the `total` bytes of a long state transfer have arrived; zeros when it ends."""
+        self._now.transfer_done, self._now.transfer_total = done, total
+        self._write()
+
     def healed(self, num_bytes: int, version: Version) -> None:
         """Record that the state of `version` was received from peers."""
         self._now.version = version

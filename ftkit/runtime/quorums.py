@@ -44,6 +44,7 @@ from ftkit.runtime.timer import StepTimer, Use
 
 if TYPE_CHECKING:
     from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.unchanged.copy_ahead import CopyAhead
 
 logger = logging.getLogger(__name__)
 
@@ -161,6 +162,16 @@ class Quorums:
         """Whether training has reached its end."""
         self._has_discarded = False
         mailbox.on_offer = self._offered
+        healer.show_progress = self.progress.transfer
+        self._ahead = CopyAhead(
+            healer.survey,
+            settings,
+            self.rank,
+            keeper=keeper,
+            mailbox=mailbox,
+            progress=self.progress,
+            record=self.record,
+        )
 
     def members(self) -> tuple[str, ...]:
         """Return the ids of the replicas that this rank last connected to, in rank order."""
@@ -291,7 +302,7 @@ class Quorums:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
                 began = time.monotonic()
-                with self.timer.spend(Use.QUORUM):
+                with self.timer.spend(Use.QUORUM), self._ahead.running():
                     self._ask(until)
                 if until is not None:
                     self._salvage_wait_s += time.monotonic() - began
@@ -369,11 +380,10 @@ class Quorums:
         if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
             self.progress.mark(StepPhase.WAITING)
             rank.give_step_up()
-        if rank.version == BROKEN:
-            limit = min(limit, self.settings.takeover_after)
         begun = reported = time.monotonic()
         asked: float | None = None
         unreached: tuple[str, ...] = ()
+        version = rank.version
         while True:
             offer, offered = mailbox.take_offer()
             if offer is not None and self._take(offer, follows=False):
@@ -384,9 +394,14 @@ class Quorums:
             now = time.monotonic()
             if asked is None:
                 self.record("want")
-            # Ask again if the offer was unusable, or if an unreachable host may have become reachable.
-            if asked is None or offer is not None or (unreached and now - asked >= REPROBE_S):
-                asked, unreached = now, self._want(offered)
+            # Ask again if the offer was unusable, if copying ahead has overwritten the state, or if an
+            # unreachable host may have become reachable.
+            is_outdated = offer is not None or version != rank.version
+            if asked is None or is_outdated or (unreached and now - asked >= REPROBE_S):
+                asked, version, unreached = now, rank.version, self._want(offered)
+            if version == BROKEN:  # a spare may wait for as long as other replicas hold the state
+                served_s = max(0.0, self._ahead.source_seen_at - begun)
+                limit = min(self.settings.quorum_timeout, served_s + self.settings.takeover_after)
             if rank.leaving:
                 return
             left = (begun + limit if until is None else until) - now
@@ -516,12 +531,14 @@ class Quorums:
             with self._lock:
                 rank.healed()
             if healed is not None:
-                num, seconds, names = healed.bytes_done, healed.elapsed_s, ", ".join(plan.sources)
+                kept, seconds, names = healed.bytes_kept, healed.elapsed_s, ", ".join(plan.sources)
+                num = healed.bytes_done - kept
                 self.progress.healed(num, rank.version)
-                self.record("healed", bytes=num, seconds=seconds)
+                self.record("healed", bytes=num, bytes_kept=kept, seconds=seconds)
                 rate = num / max(seconds, 1e-9) / 1e9
-                text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s"
-                logger.info(text, plan.version, num / 1e6, seconds, rate, names)
+                text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"
+                present = f"; {kept / 1e6:.1f} MB were already present" if kept else ""
+                logger.info(text, plan.version, num / 1e6, seconds, rate, names, present)
 
     def warn_of_discarded_step(self) -> None:
         """Warn, once, that this replica's latest steps are discarded.

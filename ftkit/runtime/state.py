@@ -23,6 +23,7 @@ from ftkit.runtime.structure.describe import Declared, Description
 from ftkit.runtime.structure.layout import layout_of
 from ftkit.runtime.structure.restore import Restoration
 from ftkit.runtime.structure.specs import is_plain
+from ftkit.runtime.unchanged.checksums import Checksums
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
@@ -77,6 +78,8 @@ class StateRegistry:
         self.boxes: list[Box] = []
         """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
         self.divergence = Divergence()
+        self.checksums = Checksums()
+        """The remembered checksums of large tensors that do not change."""
         self._has_looked = False
         """Whether the state was checked for a missing scheduler."""
         self.before_save: list[Callable[[], None]] = []
@@ -269,16 +272,21 @@ class StateRegistry:
 
     def digest(self) -> int:
         """Return a hash of all declared state that must be equal on all replicas."""
-        return digest(self._parameters(), self._optimizers, self.divergence.exempt)
+        return digest(self._parameters(), self._optimizers, self.divergence.exempt, self.checksums.total)
 
     def examine(self, highest: Highest, *, is_up_to_date: bool) -> None:
         """Find the tensors that differ between the members; all members call this together."""
+        self.checksums.forget()  # the heal that follows must compare the memory itself
         self.divergence.examine(self._models, self._optimizers, highest, is_up_to_date=is_up_to_date)
 
     def _parameters(self) -> list[torch.Tensor]:
         """Return the parameters of all models, after freeing any weights that FSDP2 has gathered."""
         for model in self._models.values():
             reshard(model)
+        return self.declared_parameters()
+
+    def declared_parameters(self) -> list[torch.Tensor]:
+        """Return the parameters that the models have at the moment."""
         return [p for model in self._models.values() for p in model.parameters()]
 
     def trained(self) -> list[torch.Tensor]:
@@ -320,7 +328,8 @@ class StateRegistry:
             divided = number is not None and tensor.shape == parameter.shape
             return shares.speaks(self._numbers[parameter]) if divided else shares.plane.speaks
 
-        return total(self._parameters(), self._optimizers, counts, self.divergence.exempt)
+        exempt, remember = self.divergence.exempt, self.checksums.remember
+        return total(self._parameters(), self._optimizers, counts, exempt, remember)
 
     def gpu(self) -> torch.device | None:
         """Return the GPU that holds all trainable parameters, or None if some are not on a GPU.

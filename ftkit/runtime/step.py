@@ -510,6 +510,7 @@ class TrainingStep:
         if self.quorums.settled():
             self.quorums.record("commit")
         self._progress.committed(self.rank.version)
+        self.quorums.healer.step_ended()
 
     def count_batches(self) -> None:
         """Add the batches of a committed step to the count."""
@@ -523,9 +524,10 @@ class TrainingStep:
     # -- shutdown -----------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Stop the background thread that redoes all-reduces after a failure. A second call is harmless."""
+        """Stop the background threads that redo all-reduces and hash tensors. A second call is harmless."""
         self._computing = False
         self._salvager.close()
+        self.quorums.healer.close()
 
     def close(self, *, finished: bool, ended: bool, saves: bool) -> None:
         """Wait until the peers have read the last vote, and then leave the job.

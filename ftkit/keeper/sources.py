@@ -1,0 +1,33 @@
+"""Choose the training replicas from which a new replica copies unchanged tensors before it joins."""
+
+from __future__ import annotations
+
+import heapq
+
+from ftkit.core.model import Record, Seat
+from ftkit.core.quorum import View, is_live
+from ftkit.keeper.messages import Source, Sources
+
+MAX_SOURCES = 3
+
+
+def choose_sources(view: View, own: Record, rank: int) -> Sources:
+    """Return a few live members of the current quorum, for the rank `rank` of the replica `own`.
+
+    Members that shard the model as `own` does come first. The order also depends on the asking replica, so
+    that several new replicas use different sources.
+    """
+    if view.quorum is None:
+        return Sources(0, ())
+    newest = view.quorum.newest()
+
+    def order(seat: Seat) -> tuple[bool, bool, int]:
+        is_new = seat.version < newest  # it has joined with this quorum, and may offer nothing yet
+        return view.members[seat.replica_id].cut != own.cut, is_new, hash((own.replica_id, seat.replica_id))
+
+    seats = [s for s in view.quorum.seats if is_live(view, s) and s.replica_id != own.replica_id]
+    records = (view.members[seat.replica_id] for seat in heapq.nsmallest(MAX_SOURCES, seats, key=order))
+    sources = (
+        Source(r.replica_id, r.transports[rank % len(r.transports)], r.cut == own.cut) for r in records
+    )
+    return Sources(view.quorum.id, tuple(sources))

@@ -1,0 +1,161 @@
+"""Copy the tensors that do not change from a training replica, before this replica requests a quorum.
+
+The other replicas keep training meanwhile. The heal that follows compares checksums and sends whatever is
+still missing or has changed, so a copy that fails or is out of date only costs time. A spare repeats the copy
+whenever the set of unchanged tensors, or their content, changes.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from ftkit.config import Settings
+from ftkit.core.rank import Rank
+from ftkit.keeper import messages as msg
+from ftkit.keeper.client import KeeperClient
+from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.connections import first_line
+from ftkit.runtime.mailbox import Mailbox
+from ftkit.runtime.progress import ProgressReporter
+from ftkit.runtime.transfer_report import TransferReport
+from ftkit.runtime.unchanged.survey import Survey
+from transport import TransportError
+from transport.source.offer import OFFER
+
+logger = logging.getLogger(__name__)
+
+ATTEMPTS = 3
+"""How often the copy is attempted before this replica requests a quorum without it."""
+
+ANSWER_S = 2.0
+"""How many seconds the keeper may take to say which replicas are training."""
+
+REFRESH_S = 2.0
+"""The seconds between two checks of whether the copy of a waiting replica is still current."""
+
+
+class CopyAhead:
+    """Prepares one rank of a new replica for its first heal."""
+
+    def __init__(
+        self,
+        survey: Survey | None,
+        settings: Settings,
+        rank: Rank,
+        *,
+        keeper: KeeperClient,
+        mailbox: Mailbox,
+        progress: ProgressReporter,
+        record: Callable[..., None],
+    ) -> None:
+        self._survey, self._settings, self._rank = survey, settings, rank
+        self._keeper, self._mailbox, self._progress, self._record = keeper, mailbox, progress, record
+        self._stopping = self._is_prepared = False
+        self._source = self._copied = ""
+        """The replica that was last asked, and the id of its offer if that was copied completely."""
+        self._failures = 0
+        self.source_seen_at = -math.inf
+        """The monotonic time at which a replica with the current state last answered."""
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Copy the unchanged tensors, and then keep them current for the duration of the `with` block.
+
+        This does nothing on a replica that has been in a quorum, because its state may be needed.
+        """
+        survey, rank, mailbox = self._survey, self._rank, self._mailbox
+        if survey is not None:
+            survey.begin()
+        if survey is None or rank.trains_since is not None or not (survey.regions or survey.frozen):
+            yield
+            return
+        self._stopping = self._is_prepared = False
+        self._progress.mark(StepPhase.HEALING)
+        thread = threading.Thread(target=self._run, args=[survey], name="ftkit-copy-ahead", daemon=True)
+        thread.start()
+        try:
+            mailbox.wait(lambda: self._is_prepared or mailbox.fatal or rank.leaving)
+            yield
+        finally:
+            self._stopping = True
+            mailbox.wake()
+            survey.transport.abort(OFFER)
+            thread.join()
+            survey.transport.abort()  # this allows later copies again
+
+    def _run(self, survey: Survey) -> None:
+        try:
+            for _ in range(ATTEMPTS):
+                if self._stopping or self._copy(survey):
+                    break
+            while not self._stopping:
+                self._prepared()
+                pause_s = REFRESH_S * 2 ** min(self._failures, 4)
+                self._mailbox.wait(lambda: self._stopping, pause_s)
+                if not self._stopping:
+                    self._copy(survey)
+        except Exception:
+            logger.exception("copying ahead has failed; the heal will send everything that is missing")
+        finally:
+            self._prepared()
+
+    def _prepared(self) -> None:
+        self._is_prepared = True
+        self._mailbox.wake()
+
+    def _copy(self, survey: Survey) -> bool:
+        """Bring the unchanged tensors up to date. Return False if it is worth trying again."""
+        source = self._choose_source()
+        if source is None:
+            return True
+        name, address = source.replica_id, source.address
+        regions = survey.regions if source.shards_alike else {}
+        into = {key: memory for key, region in regions.items() if (memory := region.memory()) is not None}
+        try:
+            with TransferReport(f"copying unchanged tensors from {name}", self._progress.transfer) as report:
+                offer, copied = survey.transport.fetch_offer(
+                    address,
+                    into,
+                    deadline_s=self._settings.quorum_timeout,
+                    progress=report.update,
+                    before_write=self._rank.begin_heal,  # I5: the state becomes a mixture of two
+                    unless=self._copied,
+                )
+        except TransportError as error:
+            if not self._stopping:
+                logger.info("could not copy ahead from %s: %s", name, first_line(error))
+                self._failures, self._source = self._failures + 1, ""
+            return False
+        self._failures, self.source_seen_at = 0, time.monotonic()
+        if offer != self._copied:
+            self._copied = offer
+            # The heal and the first vote need these checksums, while the other replicas wait.
+            unchanged = [*survey.frozen, *(regions[key] for key in copied)]
+            survey.checksums.learn(unchanged, stop=lambda: self._stopping)
+        if copied and report.last is not None:
+            kept, seconds = report.last.bytes_kept, report.last.elapsed_s
+            received = report.last.bytes_done - kept
+            self._record("copied_ahead", source=name, bytes=received, bytes_kept=kept, seconds=seconds)
+            text = "copied %.1f MB of unchanged tensors from %s in %.3f s; %.1f MB were already present"
+            logger.info(text, received / 1e6, name, seconds, kept / 1e6)
+        return True
+
+    def _choose_source(self) -> msg.Source | None:
+        """Ask the keeper for a training replica. Keep to one replica until a copy from it fails."""
+        mailbox = self._mailbox
+        mailbox.sources = None
+        self._keeper.send(msg.AskSources())
+        mailbox.wait(lambda: mailbox.sources or self._stopping, ANSWER_S)
+        found: msg.Sources | None = mailbox.sources
+        # A checkpoint from a later quorum is newer than the state of the others, and must stay intact.
+        if found is None or not found.sources or self._rank.version.epoch > found.quorum_id:
+            return None
+        other = found.sources[self._failures % len(found.sources)]
+        source = next((s for s in found.sources if s.replica_id == self._source), other)
+        self._source = source.replica_id
+        return source
