@@ -31,6 +31,7 @@ docs/nvidia-resiliency
 docs/sharding
 docs/gpus
 docs/local-training
+docs/joining
 docs/transport
 docs/operations
 docs/network
