@@ -9,17 +9,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-import torch
-
-from ftkit.checkpoint.manifest import Manifest, Packed
+from ftkit.checkpoint.manifest import Manifest
 from ftkit.checkpoint.reader import Reader
-from ftkit.checkpoint.share import copy, whole_box
 from ftkit.errors import CheckpointError, ConfigError
-from transport.state.boxes import cover
-from transport.state.dtypes import DTYPES, ITEMSIZES
+from transport.state.dtypes import ITEMSIZES
 from transport.state.encoded import safetensors_header
-from transport.state.manifest import TensorEntry, held_box
+from transport.state.manifest import TensorEntry
 from transport.state.tensors import memory_of, memory_view
 from transport.state.tree import children, join_path
 
@@ -33,32 +28,30 @@ _WRAPPERS: Final = ("module.", "_forward_module.")
 class Model:
     """The state dict of one model in a checkpoint, gathered from all ranks."""
 
-    is_packed: bool = False
-    """Whether these are the global weights of local training, which are stored in flat tensors."""
-    weights: dict[str, list[tuple[int, TensorEntry | Packed]]] = field(default_factory=dict)
-    """For each key, the ranks that hold the tensor or a shard of it, and where each rank stores it."""
+    weights: dict[str, tuple[int, TensorEntry]] = field(default_factory=dict)
+    """For each key, the first rank that holds the tensor or a shard of it, and that rank's tensor."""
     others: set[str] = field(default_factory=set)
     """The keys whose values are not dense tensors, and thus do not fit in a safetensors file."""
 
 
 def find_models(manifest: Manifest) -> dict[str, Model]:
     """Return the models of a checkpoint, by their paths in the state."""
-    packed: dict[str, Model] = {}
     modules: dict[str, Model] = {}
     dicts: dict[str, Model] = {}
     for rank, state in enumerate(manifest.ranks):
-        for name, weights in state.models.items():
-            for weight in weights:
-                model = packed.setdefault(name, Model(is_packed=True))
-                model.weights.setdefault(weight.entry.name, []).append((rank, weight))
         for path, items, is_module in _state_dicts(state.tree, ""):
             model = (modules if is_module else dicts).setdefault(path or "model", Model())
             for key, node in items.items():
                 if _is_tensor(node):
-                    model.weights.setdefault(key, []).append((rank, state.tensors[node[1]]))
+                    model.weights.setdefault(key, (rank, state.tensors[node[1]]))
                 else:
                     model.others.add(key)
-    return (modules or ({} if packed else dicts)) | packed
+    return modules or {path: model for path, model in dicts.items() if not _is_internal(path)}
+
+
+def _is_internal(path: str) -> bool:
+    """Return whether a path is in a part of the state that ftkit has added."""
+    return path.startswith("ftkit")
 
 
 def _is_tensor(node: object) -> bool:
@@ -68,8 +61,8 @@ def _is_tensor(node: object) -> bool:
 def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bool]]:
     """Yield the path and items of each dict of tensors, and whether a module's `state_dict` has made it."""
     items = children(node)
-    if "param_groups" in items or path.startswith("ftkit"):
-        return  # This is an optimizer, or ftkit's own state.
+    if "param_groups" in items:
+        return  # This is an optimizer.
     is_module = isinstance(node, list) and node[:1] == ["od"] and node[1] is not None  # It has `_metadata`.
     tensors = [_is_tensor(item) for item in items.values()]
     if any(tensors) and (is_module or all(tensors)) and all(isinstance(key, str) for key in items):
@@ -82,8 +75,13 @@ def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bo
 def choose_model(models: dict[str, Model], wanted: str | None) -> str:
     """Return the path of the model that `wanted` names, or of the only model. The path's end is enough."""
     if wanted is None:
-        # In local training, the script's own state may also hold one replica's local weights.
-        found = [path for path, model in models.items() if model.is_packed] or list(models)
+        # Local training also stores one replica's own copy of a model. The global weights come first.
+        keys = {
+            path: {key for key in plain_keys(list(model.weights)) if not key.endswith("num_batches_tracked")}
+            for path, model in models.items()
+        }
+        known = [keys[path] for path in models if not _is_internal(path)]
+        found = [path for path in models if not (_is_internal(path) and keys[path] in known)]
     else:
         found = [wanted] if wanted in models else [path for path in models if path.endswith(f"/{wanted}")]
     if len(found) == 1:
@@ -109,7 +107,7 @@ def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = Fa
     """
     keys = list(model.weights)
     names = dict(zip(keys, keys if keep_prefixes else plain_keys(keys), strict=True))
-    entries = {key: _entry(places[0][1]) for key, places in model.weights.items()}
+    entries = {key: entry for key, (_, entry) in model.weights.items()}
     keys.sort(key=lambda key: -ITEMSIZES[entries[key].dtype])  # This aligns every tensor.
     header = safetensors_header((names[key], entries[key].dtype, entries[key].whole_shape) for key in keys)
     partial = path.with_name(f".{path.name[:200]}.{secrets.token_hex(4)}.part")
@@ -117,35 +115,10 @@ def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = Fa
         with partial.open("xb") as file:
             file.write(header)
             for key in keys:
-                file.write(memory_view(memory_of(_assemble(reader, model.weights[key]))))
+                rank, entry = model.weights[key]
+                file.write(memory_view(memory_of(reader.whole_tensor(rank, entry.name))))
             file.flush()
             os.fsync(file.fileno())
         partial.replace(path)
     finally:
         partial.unlink(missing_ok=True)
-
-
-def _entry(place: TensorEntry | Packed) -> TensorEntry:
-    return place.entry if isinstance(place, Packed) else place
-
-
-def _assemble(reader: Reader, places: list[tuple[int, TensorEntry | Packed]]) -> torch.Tensor:
-    """Read a whole tensor. A DTensor is put together from the shards of all ranks."""
-    first = _entry(places[0][1])
-    whole = whole_box(msgspec.structs.replace(first, shape=first.whole_shape))
-    held = [held_box(_entry(place), first) for _, place in places]
-    parts = cover(whole, held, 0)
-    if parts is None:
-        raise CheckpointError(f"the stored shards of {first.name} do not cover the whole tensor")
-    tensor = torch.empty(whole.shape, dtype=DTYPES[first.dtype], device="cpu")
-    for index, box in parts:
-        rank, place = places[index]
-        target = tensor[box.within(whole)]
-        if isinstance(place, TensorEntry):
-            reader.fill(rank, place.name, target)
-            continue
-        stored = reader.elements(rank, place.tensor, place.start, place.count)
-        if target.is_complex() and not stored.is_complex():
-            target = torch.view_as_real(target)
-        copy(target, stored.to(target.dtype).view(target.shape))
-    return tensor

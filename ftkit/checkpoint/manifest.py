@@ -11,7 +11,7 @@ import json
 import math
 import re
 from collections import defaultdict
-from itertools import accumulate, chain
+from itertools import accumulate
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -91,19 +91,6 @@ class Shard(msgspec.Struct, frozen=True):
     header_checksum: str
 
 
-class Packed(msgspec.Struct, frozen=True, array_like=True):
-    """A weight of a model that is stored as `count` consecutive elements of another tensor.
-
-    Local training keeps its global weights in a few flat float32 tensors. An export unpacks them.
-    """
-
-    entry: TensorEntry
-    """The weight's key in the state dict, and its dtype, shape and sharding in the model."""
-    tensor: str
-    start: int
-    count: int
-
-
 class RankState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of one rank of a replica group, described as the transport package describes it."""
 
@@ -111,8 +98,6 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
     tensors: list[TensorEntry]
     """The tensors. `block` is the index of the tensor that has the chunks, which differs for tied tensors."""
     chunks: list[Chunk]
-    models: dict[str, list[Packed]] = {}
-    """The models whose state dicts are not in the state as such."""
 
     def described(self) -> transport.Manifest:
         """Return the state as a manifest of the transport package, with one block per tensor."""
@@ -211,12 +196,6 @@ def check(manifest: Manifest) -> None:
             raise MalformedState("two tensors have the same name")
         for entry in state.tensors:
             _check_chunks(entry, chunks[entry.name], manifest.shards)
-        sizes = {entry.name: math.prod(entry.shape) for entry in state.tensors}
-        for weight in chain.from_iterable(state.models.values()):
-            fits = 0 <= weight.start <= weight.start + weight.count <= sizes.get(weight.tensor, -1)
-            size = math.prod(weight.entry.shape)
-            if not fits or weight.entry.dtype not in ITEMSIZES or weight.count not in (size, 2 * size):
-                raise MalformedState(f"the weight {weight.entry.name[:200]!r} lies outside its tensor")
 
 
 def _check_chunks(entry: TensorEntry, chunks: list[Chunk], shards: dict[str, Shard]) -> None:

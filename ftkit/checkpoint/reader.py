@@ -114,18 +114,12 @@ class Reader:
                 pass  # The same number of ranks may shard the tensors in another way.
         return match(described, into, boxes=True)
 
-    def fill(self, rank: int, name: str, target: torch.Tensor) -> None:
-        """Read a rank's local tensor into a tensor of the same shape and dtype."""
-        self._run(list(self._plan(rank, self._entries[rank][name], None, target)))
-
-    def elements(self, rank: int, name: str, start: int, count: int) -> torch.Tensor:
-        """Return `count` elements of a rank's local tensor, from position `start` in row-major order."""
+    def whole_tensor(self, rank: int, name: str) -> torch.Tensor:
+        """Return a tensor of a rank's state. A DTensor is assembled from the shards of all ranks."""
         entry = self._entries[rank][name]
-        is_flat = len(entry.shape) == 1 and entry.dist is None
-        wanted = Box((start,), (count,)) if is_flat else whole_box(entry)
-        tensor = torch.empty(wanted.shape, dtype=DTYPES[entry.dtype], device="cpu")
-        self._run(list(self._plan(rank, entry, wanted if is_flat else None, tensor)))
-        return tensor if is_flat else tensor.view(-1)[start : start + count]
+        tensor = torch.empty(entry.whole_shape, dtype=DTYPES[entry.dtype], device="cpu")
+        self._run(list(self._plan(rank, entry, Box((0,) * tensor.dim(), entry.whole_shape), tensor)))
+        return tensor
 
     def verify(self) -> None:
         """Read every chunk and compare it with its checksum."""

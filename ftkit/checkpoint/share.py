@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import mmap
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from operator import mul
@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import torch
 
-from ftkit.checkpoint.manifest import Packed, checksum
+from ftkit.checkpoint.manifest import checksum
 from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
@@ -37,9 +37,6 @@ Such arrays, for example the states of random number generators, may differ betw
 """
 _MADV_WIPEONFORK: Final = 18
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-
-Models = Mapping[str, Sequence[tuple[Leaf, torch.Tensor]]]
-"""For each model, the entries of its state dict, each with the part of a state's tensor that stores it."""
 
 
 @dataclass(slots=True)
@@ -76,20 +73,17 @@ class Share:
         rank: int = 0,
         ranks: int = 1,
         private: Collection[str] = (),
-        models: Models | None = None,
     ) -> None:
         """Choose the share of writer number `writer` in the state of rank `rank` of its replica group.
 
         `private` lists paths in the state, such as `user/optimizer`, whose content may differ between the
         writers. The first writer stores everything under these paths, and all values that are not tensors.
-        `models` tells an export where to find models whose state dicts are not in the state.
         """
         if not (0 <= writer < writers and 0 <= rank < ranks):
             raise ValueError(f"there is no writer {writer} of {writers} for rank {rank} of {ranks}")
         self.writer, self.writers, self.rank, self.ranks = writer, writers, rank, ranks
         self.tree, leaves = flatten(state)
         self.tensors = _describe(leaves)
-        self.models = {name: _locate(weights, leaves) for name, weights in (models or {}).items()}
         stored = sorted((e for i, e in enumerate(self.tensors) if e.block == i), key=lambda e: e.name)
         prefixes = tuple(f"{path}/" for path in private)
         undivided = {e.name for e in stored if _is_small_array(e) or f"{e.name}/".startswith(prefixes)}
@@ -245,24 +239,6 @@ def _describe(leaves: list[Leaf]) -> list[TensorEntry]:
             TensorEntry(leaf.path, dtype, shape, stride if is_permuted else None, block, 0, device, leaf.dist)
         )
     return entries
-
-
-def _locate(weights: Sequence[tuple[Leaf, torch.Tensor]], leaves: list[Leaf]) -> list[Packed]:
-    """Find where the state stores each weight: in a tensor of its own, or in a part of a flat tensor."""
-    same = {identity(leaf.tensor): leaf for leaf in leaves}
-    flat = {leaf.tensor.untyped_storage().data_ptr(): leaf for leaf in leaves if leaf.tensor.dim() == 1}
-    found = []
-    for weight, stored in weights:
-        entry = TensorEntry(
-            weight.path, NAMES[weight.tensor.dtype], tuple(weight.tensor.shape), None, 0, dist=weight.dist
-        )
-        home = same.get(identity(stored)) or flat.get(stored.untyped_storage().data_ptr())
-        if not stored.numel():
-            found.append(Packed(entry, leaves[0].path, 0, 0))
-        elif home is not None:
-            start = int(stored.storage_offset() - home.tensor.storage_offset())
-            found.append(Packed(entry, home.path, start, stored.numel()))
-    return found
 
 
 def _is_small_array(entry: TensorEntry) -> bool:

@@ -53,7 +53,7 @@ def write_share(storage: Storage, folder: str, share: Share, base: Manifest | No
         shards[path] = shard
         chunks += placed
     if share.writer == 0:
-        state = RankState(tree=share.tree, tensors=share.tensors, chunks=chunks, models=share.models)
+        state = RankState(tree=share.tree, tensors=share.tensors, chunks=chunks)
     else:
         state = RankState(tree=None, tensors=[], chunks=chunks)
     return Index(

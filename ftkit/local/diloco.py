@@ -185,7 +185,7 @@ class DiLoCo:
             )
         self._hold_global()
         reshard(self._modules)
-        self._global.share_rest(self._modules)
+        self._global.share_rest(self._whole_model())
         if self._resumed_at is None:
             self._save_schedules()
         self._begun = True
@@ -503,11 +503,9 @@ class DiLoCo:
         self._hold_global()
         with self._round.still() as state:
             counters = {"local_step": self.local_step, "manager": self._manager.state_dict()}
-            # the script saves these tensors with its model
-            saved = {**state, "outer": {**state["outer"], "rest": []}}
             # torch.distributed.checkpoint deduplicates keys that are equal on all ranks, hence the rank in
             # the key. It does not look inside a tuple.
-            return {self._rank: ({**copy.deepcopy(saved), **counters},)}
+            return {self._rank: ({**copy.deepcopy(state), **counters},)}
 
     def load_state_dict(self, state: dict[str, object]) -> None:
         """Resume from the result of `state_dict`. Call this method before entering the `with` block.
@@ -526,6 +524,14 @@ class DiLoCo:
         if self._round.number:  # the state may have been saved before its last round was hashed
             self._round.reckon()
         self._resume_at(int(saved["local_step"]))
+
+    def _whole_model(self) -> nn.Module:
+        """Return the module that consists of all fragments, whose keys name the weights in a checkpoint."""
+        if len(self._modules) == 1:
+            return self._modules[0]
+        tensors = {*self._modules.parameters(), *self._modules.buffers()}
+        known = self._engine.objects.modules().values()
+        return next((one for one in known if {*one.parameters(), *one.buffers()} == tensors), self._modules)
 
     def _resume_at(self, local_step: int) -> None:
         if not self._hooks:  # A replica that is training keeps its own count.

@@ -16,7 +16,9 @@ for a bfloat16 model the rounding error of x is stored separately, so that small
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -31,6 +33,9 @@ from ftkit.algorithms.optimizer_state import (
 )
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.local.fragments import Fragment
+from ftkit.runtime.optimizer_state import parameters_of
+from ftkit.runtime.state import map_tensors
+from transport.state.tensors import as_shard_of
 
 _SLICE = 2**18
 """The number of elements that are processed at a time, so that they stay in the CPU cache."""
@@ -103,11 +108,13 @@ class GlobalParameters:
 
         `merge` computes `weights * _keep + _own`. With 0, the weights are overwritten.
         """
-        self._rest: list[torch.Tensor] = []
-        """Tensors that are never averaged, such as frozen parameters and masks.
+        self._named: OrderedDict[str, torch.Tensor] = OrderedDict()
+        """The model's state dict with the global values, and with the tensors that are never averaged.
 
-        A replica that joins the job receives them together with the shared weights.
+        The latter are frozen parameters and buffers such as masks.
         """
+        self._unnamed: list[torch.Tensor] = []
+        """The remaining tensors of the model, such as buffers that are not persistent."""
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
         """The buffers that are not averaged, each paired with a copy.
 
@@ -124,6 +131,15 @@ class GlobalParameters:
     def views(self, fragment: int) -> list[torch.Tensor]:
         """Return a view of the global values for each parameter of a fragment, in the parameter's shape."""
         return [view for _, view in self._pairs(fragment, self.values[fragment], buffers=False)]
+
+    def shards(self, fragment: int, flat: torch.Tensor, *, buffers: bool = False) -> list[torch.Tensor]:
+        """Split a flat tensor into one view per tensor of a fragment, each with that tensor's sharding."""
+        views = []
+        pairs = self._pairs(fragment, flat, buffers=buffers)
+        for tensor, (_, view) in zip(self.fragments[fragment].tensors, pairs, strict=False):
+            is_complex = tensor.is_complex() and view.storage_offset() % 2 == 0  # torch needs the alignment.
+            views.append(as_shard_of(tensor, torch.view_as_complex(view) if is_complex else view))
+        return views
 
     def _pairs(
         self, fragment: int, flat: torch.Tensor, *, buffers: bool = True
@@ -148,12 +164,20 @@ class GlobalParameters:
         These tensors are frozen parameters and buffers such as masks. Call this method before joining a
         quorum.
         """
-        averaged = {tensor for fragment in self.fragments for tensor in fragment.tensors}
-        frozen = [local(p.detach()) for p in model.parameters() if p not in averaged]
+        shared: dict[torch.Tensor, torch.Tensor] = {}
+        for p, fragment in enumerate(self.fragments):
+            shared |= zip(fragment.tensors, self.shards(p, self.values[p], buffers=True), strict=True)
+        frozen = {p: as_shard_of(p, local(p.detach())) for p in model.parameters() if p not in shared}
         # Each replica keeps its own BatchNorm batch count.
         buffers = [b for name, b in model.named_buffers() if not name.endswith("num_batches_tracked")]
-        self._buffers = [(b, b.clone()) for b in buffers if b not in averaged]
-        self._rest = frozen + [copy for _, copy in self._buffers]
+        self._buffers = [(b, b.clone()) for b in buffers if b not in shared]
+        shared |= frozen | dict(self._buffers)
+        listed = model.state_dict(keep_vars=True).items()
+        named = {key: value for key, value in listed if isinstance(value, torch.Tensor) and value in shared}
+        self._named = OrderedDict((key, shared[value]) for key, value in named.items())
+        self._named._metadata = {}  # type: ignore[attr-defined]  # `ftkit checkpoint export` looks for this.
+        has_name = set(named.values())
+        self._unnamed = [value for tensor, value in shared.items() if tensor not in has_name]
 
     @torch.no_grad()
     def take_rest(self) -> None:
@@ -321,17 +345,26 @@ class GlobalParameters:
 
     # -- healing and checkpoints ---------------------------------------------------------------------
 
-    def state_dict(self) -> dict[str, object]:
-        """Return the state that a joining replica needs. The tensors are not copied.
+    def live_state(self) -> dict[str, object]:
+        """Return the state that a joining replica or `checkpoint_dir` receives. The tensors are not copied.
 
         It holds the shared weights, the state of the outer optimizer, and the tensors that are never
-        averaged.
+        averaged. Each tensor carries its sharding, so a group with another number of ranks can load it.
         """
-        return {
-            "values": self.values,
-            "optimizer": None if self.optimizer is None else self.optimizer.state_dict(),
-            "rest": self._rest,
-        }
+        optimizer = None if self.optimizer is None else self.optimizer.live_state()
+        return {"model": self._named, "others": self._unnamed, "optimizer": optimizer}
+
+    def load_live_state(self, state: Any) -> None:
+        """Load the result of `live_state`. Raises `FtkitError` if it belongs to another model."""
+        given = [*state["model"].values(), *state["others"]]
+        _copy_all([*self._named.values(), *self._unnamed], given, "weights")
+        if self.optimizer is not None:
+            self.optimizer.load_live_state(state["optimizer"])
+
+    def state_dict(self) -> dict[str, object]:
+        """Return the shared weights and the outer optimizer's state, for a script's own checkpoint."""
+        optimizer = None if self.optimizer is None else self.optimizer.state_dict()
+        return {"values": self.values, "optimizer": optimizer}
 
     def load_state_dict(self, state: Any) -> None:
         """Load the shared weights and the outer optimizer's state from the result of `state_dict`.
@@ -345,12 +378,18 @@ class GlobalParameters:
             raise FtkitError(
                 f"the outer state received does not have {len(sizes)} fragments of {sizes} elements"
             )
-        rest = state.get("rest", ())  # absent from checkpoints, since the script saves the model
-        for mine, given in zip([*self.values, *self._rest], [*values, *rest], strict=False):
-            if mine is not given:
-                mine.copy_(given)
+        _copy_all(self.values, values, "weights")
         if self.optimizer is not None:
             self.optimizer.load_state_dict(state["optimizer"])
+
+
+def _copy_all(targets: Sequence[torch.Tensor], given: Sequence[torch.Tensor], what: str) -> None:
+    """Copy tensors into `targets`, except for those that were received in place."""
+    if [tensor.shape for tensor in targets] != [tensor.shape for tensor in given]:
+        raise FtkitError(f"the received {what} of local training do not match this replica's model")
+    for mine, other in zip(targets, given, strict=True):
+        if mine is not other:
+            mine.copy_(other)
 
 
 class Nesterov:
@@ -363,6 +402,7 @@ class Nesterov:
     def __init__(self, parameters: GlobalParameters, *, lr: float = 0.7, momentum: float = 0.9) -> None:
         self._values = [parameters.trained(p) for p in range(len(parameters.fragments))]
         self._moments = [torch.zeros_like(v) for v in self._values]
+        self._shards = [view for p, flat in enumerate(self._moments) for view in parameters.shards(p, flat)]
         self._rounds = [0] * len(self._values)
         self.lr = lr
         self.momentum = momentum
@@ -386,9 +426,18 @@ class Nesterov:
         """Load the momentum buffers and the round counts."""
         if not isinstance(state, dict) or len(state.get("moments", ())) != len(self._moments):
             raise FtkitError("the received outer optimizer state does not match SGD with momentum")
-        for mine, given in zip(self._moments, state["moments"], strict=True):
-            if mine is not given:
-                mine.copy_(given)
+        _copy_all(self._moments, state["moments"], "momentum buffers")
+        self._rounds = [int(number) for number in state["rounds"]]
+
+    def live_state(self) -> object:
+        """Return the same as `state_dict`, but with one momentum buffer per parameter."""
+        return {"moments": self._shards, "rounds": list(self._rounds)}
+
+    def load_live_state(self, state: Any) -> None:
+        """Load the result of `live_state`."""
+        if not isinstance(state, dict) or "moments" not in state:
+            raise FtkitError("the received outer optimizer state does not match SGD with momentum")
+        _copy_all(self._shards, state["moments"], "momentum buffers")
         self._rounds = [int(number) for number in state["rounds"]]
 
 
@@ -413,7 +462,11 @@ class GivenOptimizer:
         self._globals = [[torch.nn.Parameter(v) for v in parameters.views(p)] for p in range(len(fragments))]
         for p, (part, values) in enumerate(zip(fragments, self._globals, strict=True)):
             self._replace(part, values, self._of[p])
-        ours = {id(v) for values in self._globals for v in values}
+        ours = self._originals = {
+            id(value): parameter
+            for part, values in zip(fragments, self._globals, strict=True)
+            for parameter, value in zip(part.parameters, values, strict=True)
+        }
         for optimizer in self._optimizers:
             if needs_closure(optimizer):
                 raise ConfigError(
@@ -466,3 +519,22 @@ class GivenOptimizer:
             raise FtkitError("the received state does not fit this replica's outer optimizers")
         for optimizer, given in zip(self._optimizers, state, strict=True):
             load_optimizer_state(optimizer, given)
+
+    def live_state(self) -> object:
+        """Return the same as `state_dict`, but with the sharding of each parameter on its state tensors."""
+        states = []
+        for optimizer in self._optimizers:
+            state = dict(optimizer.state_dict())
+            if {"state", "param_groups"} <= state.keys():
+                numbers = [number for group in state["param_groups"] for number in group["params"]]
+                state["state"] = dict(state["state"])
+                for number, value in zip(numbers, parameters_of(optimizer), strict=False):
+                    if number in state["state"]:
+                        like = partial(as_shard_of, self._originals[id(value)])
+                        state["state"][number] = map_tensors(state["state"][number], like)
+            states.append(state)
+        return states
+
+    def load_live_state(self, state: Any) -> None:
+        """Load the result of `live_state`. The optimizers get plain tensors, without the sharding."""
+        self.load_state_dict(map_tensors(state, torch.Tensor.detach))

@@ -264,7 +264,7 @@ class FragmentRound:
         if not self._open:
             self._lock.acquire()
             self._open = True
-        return self._state()
+        return self._state(self._global.live_state())
 
     def joined(self) -> None:
         """Unlock the state after the manager has joined a quorum or failed to join one."""
@@ -273,20 +273,23 @@ class FragmentRound:
             self._lock.release()
 
     def load(self, state: object) -> None:
-        """Load the state received from the other replicas."""
+        """Load the state received from the other replicas, or the state in a script's own checkpoint."""
         if not isinstance(state, dict) or "outer" not in state:
             raise FtkitError(
                 "the received state has no local training state; all replicas must use LocalSGD or DiLoCo"
             )
-        self._global.load_state_dict(state["outer"])
+        if isinstance(state["outer"], dict) and "model" in state["outer"]:
+            self._global.load_live_state(state["outer"])
+        else:
+            self._global.load_state_dict(state["outer"])
         self._members = ()
         self.number, self.inner_steps = int(state["number"]), int(state["inner_steps"])
         self._digest, self.schedules = int(state["digest"]), state.get("schedules", {})
         self._dealer.load(state["data"])
 
-    def _state(self) -> dict[str, object]:
+    def _state(self, outer: object) -> dict[str, object]:
         return {
-            "outer": self._global.state_dict(),
+            "outer": outer,
             "number": self.number,
             "inner_steps": self.inner_steps,
             "digest": self._digest,
@@ -298,4 +301,4 @@ class FragmentRound:
     def still(self) -> Iterator[dict[str, Any]]:
         """Lock the state against changes, and yield it to the training thread."""
         with self._lock, torch.no_grad():
-            yield self._state()
+            yield self._state(self._global.state_dict())

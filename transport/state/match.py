@@ -28,9 +28,9 @@ from torch.nn.parameter import is_lazy
 from transport.errors import MalformedState, StateMismatch
 from transport.state import composite
 from transport.state.boxes import Box
-from transport.state.dtypes import NAMES
-from transport.state.manifest import Manifest
-from transport.state.tensors import DistSpec, local_tensor
+from transport.state.dtypes import DTYPES, NAMES
+from transport.state.manifest import Manifest, TensorEntry
+from transport.state.tensors import DistSpec, local_tensor, sharding_of
 from transport.state.tree import DICTS, LEAF_TAGS, LISTS, MAX_DEPTH, children, join_path, numpy_dtype
 
 
@@ -97,6 +97,8 @@ class _Matcher:
 
         An incoming DTensor that does not exist here is created on the device mesh of such an example.
         """
+        self._counterparts: dict[tuple[object, ...], torch.Tensor] = {}
+        """For each shape and sharding of the source's DTensors, a local tensor that receives one."""
 
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
         if depth > 2 * MAX_DEPTH:
@@ -180,12 +182,13 @@ class _Matcher:
                 target.finish = value.copy_  # a conjugate or negative view cannot be received in place
                 return
             target.memory, target.result = memory, value
-            if isinstance(value, DTensor) and dist is not None:
-                self._dtensors[dist.mesh_shape, dist.placements] = value
+            like = sharding_of(value)
+            if like is not None and dist is not None:
+                self._dtensors[dist.mesh_shape, dist.placements] = like
+            if entry.dist is not None:
+                self._counterparts[_sharding(entry.dist)] = value if like is None else like
         elif isinstance(value, (dict, list, tuple, np.ndarray)):
             raise StateMismatch(path, f"the source has a tensor, but the destination has {_kind(value)}")
-        elif self._boxes and entry.dist is not None:
-            raise StateMismatch(path, "the source has a DTensor; create it here before fetching")
         else:
             target.dist = entry.dist
 
@@ -216,7 +219,9 @@ class _Matcher:
         shape and placements. Raise `StateMismatch` if there is no such DTensor.
         """
         for entry, target in zip(self._manifest.tensors, self.targets, strict=True):
-            if target.dist is not None:
+            if target.dist is not None and self._boxes:
+                self._make_resharded(entry, target, target.dist)
+            elif target.dist is not None:
                 like = self._dtensors.get((target.dist.mesh_shape, target.dist.placements))
                 if like is None:
                     raise StateMismatch(
@@ -225,6 +230,24 @@ class _Matcher:
                         f"{target.dist.mesh_shape}, which cannot be created here; create it before fetching",
                     )
                 target.finish = partial(_distributed, target.dist, like)
+
+    def _make_resharded(self, entry: TensorEntry, target: Target, theirs: DistSpec) -> None:
+        """Create a missing tensor with the local sharding of one that the source shards in the same way.
+
+        For example, an optimizer's state is then sharded like its parameter.
+        """
+        like = self._counterparts.get(_sharding(theirs))
+        if like is None:
+            raise StateMismatch(entry.name, "the source has a DTensor; create it here before fetching")
+        shard, ours = local_tensor(like, entry.name)
+        target.memory = torch.empty(shard.shape, dtype=DTYPES[entry.dtype], device=shard.device)
+        target.box, target.result = _box(entry.name, tuple(shard.shape), ours), target.memory
+        if ours is not None and isinstance(like, DTensor):
+            target.result = _distributed(ours, like, target.memory)
+
+
+def _sharding(dist: DistSpec) -> tuple[object, ...]:
+    return dist.shape, dist.mesh_shape, dist.placements
 
 
 def _tensor_paths(value: object, path: str, depth: int = 0) -> Iterator[str]:

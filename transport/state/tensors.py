@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -17,6 +18,8 @@ from torch.distributed.tensor.placement_types import _StridedShard
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from transport.errors import UnsupportedState
+
+_SHARD: Final = "_transport_shard"
 
 
 class DistSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -43,9 +46,9 @@ def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec
     The data is a plain detached tensor; for a DTensor it is the local shard. The second result is a
     `DistSpec` for a DTensor, and None otherwise.
     """
-    dist = None
+    like = sharding_of(value)
+    dist = None if like is None else dist_spec(like)
     if isinstance(value, DTensor):
-        dist = dist_spec(value)
         value = value.to_local()
         wait = getattr(value, "wait", None)
         if wait is not None:
@@ -64,6 +67,24 @@ def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec
     if tensor.is_neg() or (tensor.is_complex() and tensor.is_conj()):
         tensor = tensor.resolve_conj().resolve_neg()
     return tensor, dist
+
+
+def as_shard_of(like: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
+    """Return an alias of a plain tensor that is sent, and resharded, like the local shard of `like`.
+
+    This is for values that belong to a DTensor but are kept elsewhere, such as in host memory. The result is
+    `tensor` itself unless `like` is a DTensor whose shard has the same shape.
+    """
+    if not isinstance(like, DTensor) or like.to_local().shape != tensor.shape:
+        return tensor
+    alias = tensor.detach()
+    setattr(alias, _SHARD, like)
+    return alias
+
+
+def sharding_of(value: torch.Tensor) -> DTensor | None:
+    """Return a DTensor that is sharded like a value, or None if the value is not sharded."""
+    return value if isinstance(value, DTensor) else getattr(value, _SHARD, None)
 
 
 def dist_spec(value: DTensor) -> DistSpec:
