@@ -26,6 +26,13 @@ SLOTS = 64
 
 _RECENT, _STEADY = 6, 4
 """A replica is a straggler if nearly all its steps were slow in `_STEADY` of the last `_RECENT` windows."""
+_POOLED, _SPREADS, _LENIENCE = (5, 6, 12, 24), 1.8, 1.25
+"""On a noisy host no single window is clear, so the delays are also averaged over these numbers of windows.
+
+The mean must exceed `_SPREADS` times the spread of the steps, divided by the root of the number of windows.
+That is over four standard errors. Noise adds to all own times and so dilutes a relative delay, which is why
+the mean may be smaller than `SLOWER` by the factor `_LENIENCE`.
+"""
 _BURSTS = ((5, 40.0), (12, 9.0), (24, 6.3))
 """Pairs of a number of windows and a t value, for replicas that are slow in only some of their steps.
 
@@ -78,6 +85,11 @@ class Summary(NamedTuple):
     share: float
     """The replica's share of the samples of a step."""
 
+    @property
+    def middle(self) -> float:
+        """The duration of a usual step."""
+        return (self.low + self.high) / 2
+
 
 class Window(NamedTuple):
     """The summaries of all replicas for the same steps."""
@@ -89,6 +101,8 @@ class Window(NamedTuple):
     """The lower median of each field, not counting its highest value."""
     means: list[float]
     """The mean own times of all replicas, in ascending order."""
+    middles: list[float]
+    """The `Summary.middle` of all replicas, in ascending order."""
     veto: bool = False
     """Whether some replica objects to draining."""
 
@@ -98,13 +112,18 @@ class Window(NamedTuple):
 
     def delay_s(self, member: Member) -> float:
         """Return by how many seconds per step `member` was slower than the median of the other replicas."""
-        means, own = self.means, self.summaries.get(member)
-        if own is None or len(means) < 2:
-            return 0.0
-        lower, upper = (
-            means[i + (means[i] >= own.mean)] for i in (len(means) // 2 - 1, (len(means) - 1) // 2)
-        )
-        return own.mean - (lower + upper) / 2
+        own = self.summaries.get(member)
+        return 0.0 if own is None else _above_others(own.mean, self.means)
+
+    def usual_delay_s(self, member: Member) -> float:
+        """Return the same as `delay_s`, but for a usual step, so that single long steps do not count."""
+        own = self.summaries.get(member)
+        return 0.0 if own is None else _above_others(own.middle, self.middles)
+
+    def is_suspect(self, member: Member) -> bool:
+        """Return whether `member` had at least half the delay that makes a straggler."""
+        delay_s = max(self.delay_s(member), self.usual_delay_s(member))
+        return self.is_delay(2 * delay_s) or self.is_steadily_slow(member)
 
     def is_steadily_slow(self, member: Member) -> bool:
         """Return whether even the fast steps of `member` took longer than the others' slow steps.
@@ -116,7 +135,16 @@ class Window(NamedTuple):
         return low > self.typical.high and self.is_delay(low - self.typical.low)
 
 
-_QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0), [])
+def _above_others(value: float, ascending: Sequence[float]) -> float:
+    """Return by how much `value`, which is in `ascending`, exceeds the median of the other values."""
+    num = len(ascending)
+    if num < 2:
+        return 0.0
+    lower, upper = (ascending[i + (ascending[i] >= value)] for i in (num // 2 - 1, (num - 1) // 2))
+    return value - (lower + upper) / 2
+
+
+_QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0), [], [])
 """A window in which all own times were below `LEAST_S`."""
 
 
@@ -170,7 +198,8 @@ def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
     middle = max(0, len(summaries) - 2) // 2
     typical = Summary(*(sorted(values)[middle] for values in zip(*summaries.values(), strict=True)))
     means = sorted(summary.mean for summary in summaries.values())
-    return Window(reduced[0] / 1e6, summaries, typical, means, bool(reduced[1]))
+    middles = sorted(summary.middle for summary in summaries.values())
+    return Window(reduced[0] / 1e6, summaries, typical, means, middles, bool(reduced[1]))
 
 
 class Detector:
@@ -190,7 +219,7 @@ class Detector:
     def add(self, window: Window) -> None:
         """Update `named` with the next window."""
         self._windows.append(window)
-        suspects = [m for m in window.summaries if window.is_steadily_slow(m) or self._was_slow(m, window)]
+        suspects = [m for m in window.summaries if window.is_suspect(m)]
         if suspects or self.named:
             windows = list(self._windows)
             named = [member for member in self.named if not _has_recovered(member, windows[-_RECENT:])]
@@ -221,6 +250,8 @@ class Detector:
 def _is_straggler(member: Member, windows: Sequence[Window]) -> bool:
     if sum(window.is_steadily_slow(member) for window in windows[-_RECENT:]) >= _STEADY:
         return True
+    if len(windows) >= _RECENT - 1 and any(_is_slow_overall(member, windows[-num:]) for num in _POOLED):
+        return True
     for num, least_t in _BURSTS:
         delays = [window.delay_s(member) for window in windows[-num:]]
         if len(delays) == num and windows[-1].is_delay(mean := fmean(delays)):
@@ -230,12 +261,22 @@ def _is_straggler(member: Member, windows: Sequence[Window]) -> bool:
     return False
 
 
+def _is_slow_overall(member: Member, windows: Sequence[Window]) -> bool:
+    """Return whether the usual steps of `member` were slower in these windows than noise can explain."""
+    delays = sorted(window.usual_delay_s(member) for window in windows)
+    delay_s = fmean(delays)
+    if not windows[-1].is_delay(_LENIENCE * delay_s) or delays[len(delays) // 5] < delay_s / 4:
+        return False  # The delay is too small, or it comes from a short episode.
+    spread_s = fmean(s.high - s.low for window in windows for s in window.summaries.values())
+    return delay_s >= _SPREADS * spread_s / math.sqrt(len(windows))
+
+
 def _has_recovered(member: Member, recent: Sequence[Window]) -> bool:
     """Return whether `member` rarely had even half the delay that makes a straggler.
 
     The gap between the two thresholds keeps a borderline replica from being named again and again.
     """
-    return sum(w.is_steadily_slow(member) or w.is_delay(2 * w.delay_s(member)) for w in recent) <= 1
+    return sum(window.is_suspect(member) for window in recent) <= 1
 
 
 class DrainPolicy:

@@ -82,6 +82,13 @@ def test_a_replica_that_is_a_fifth_slower_is_named_within_50_steps(size):
         assert job.changes == [[1]], seed
 
 
+def test_it_is_named_within_50_steps_even_if_every_step_is_delayed_by_about_as_much():
+    for seed in SEEDS:
+        rng = random.Random(seed)
+        job = Job(2, lambda name, _, rng=rng: (0.048 if name else 0.04) + rng.gammavariate(2, 0.004)).run(48)
+        assert job.changes == [[1]], seed
+
+
 def test_a_straggler_is_named_among_more_replicas_than_slots():
     rng = random.Random(0)
     job = Job(200, lambda name, _: rng.gauss(1.2 if name == 177 else 1, 0.02)).run(48)

@@ -71,3 +71,12 @@ def test_the_work_of_a_failed_attempt_is_kept_apart(timer):
     timer.discard()
     timer.work(2)
     assert timer.split() == {"compute": 2, "quorum": 7, "discarded": 3}
+
+
+def test_a_wait_continues_after_a_checkpoint_has_stalled_the_vote(timer):
+    waiting = timer.begin_wait()
+    with timer.spend(Use.CHECKPOINT):
+        timer.work(3)
+    timer.work(2)
+    timer.end_wait(waiting)
+    assert timer.split() == {"checkpoint": 3, "wait": 2}
