@@ -206,7 +206,7 @@ def _short(value: Any) -> Any:
     """
     if isinstance(value, tuple):
         more = len(value) - NUM_LISTED
-        return (*map(clip, value[:NUM_LISTED]), *([f"and {more} more"] if more > 0 else []))
+        return (*map(_short, value[:NUM_LISTED]), *([f"and {more} more"] if more > 0 else []))
     return clip(value) if isinstance(value, str) else value
 
 

@@ -112,6 +112,9 @@ class _Collector:
         times = [((name, part), getattr(row, f"{part}_s")) for name, row in rows.items() for part in _PARTS]
         about = "The mean time of each part of the replica's recent steps."
         yield self._metric("replica_step_duration_seconds", about, ("replica", "part"), times)
+        copied = {name: row.transfer[0] / row.transfer[1] for name, row in rows.items() if row.transfer}
+        about = "The finished share of a long state transfer to the replica."
+        yield self._by("replica_transfer_ratio", about, "replica", copied)
         costs = {name: row.straggler.cost for name, row in rows.items() if row.straggler}
         about = "The share of the job's time that a straggler costs."
         yield self._by("replica_straggler_cost_ratio", about, "replica", costs)

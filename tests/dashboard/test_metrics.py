@@ -32,6 +32,7 @@ NASTY = 'a"\\{b}=<i>,é'
 def busy_job(*names):
     """Return the keys of a job that has a value for every metric. Its last replica is a straggler."""
     times = {"data_s": 0.1, "compute_s": 0.2, "wait_s": 0.15, "recovery_s": 0.05, "steps_per_s": 2.0}
+    times["transfer"] = (250, 1000)
     keys = running(*names, config=JobConfig(expected_replicas=len(names) + 1, checkpoints=True))
     keys["checkpoint"] = NewestCheckpoint(step=50, time=4990.0)
     keys["spent"] = Totals(productive_s=90.0, lost_s={"failures": 10.0}, highest=60, time=5000.0)
@@ -66,6 +67,7 @@ def test_the_metrics_have_the_jobs_values_and_keep_names_as_they_are():
         (("ftkit_expected_replicas",), 3),
         (("ftkit_replicas", "in_quorum"), 2),
         (("ftkit_checkpoint_timestamp_seconds",), 4990),
+        (("ftkit_replica_transfer_ratio", "t0"), 0.25),
         (("ftkit_goodput_ratio",), 0.9),
         (("ftkit_lost_seconds_total", "failures"), 10),
         (("ftkit_etcd_database_quota_bytes",), 400),
