@@ -107,7 +107,7 @@ class Meter:
 
     def group_words(self) -> list[int]:
         """Return this rank's loading time and own time in microseconds, for a MAX all-reduce in its group."""
-        if self._inner is not None or self._settings.group_world_size == 1:
+        if self._inner is not None:
             return []
         data_s, compute_s = self._timer.own()
         return [int(data_s * 1e6), int((data_s + compute_s) * 1e6)]

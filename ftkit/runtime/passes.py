@@ -50,6 +50,8 @@ class Passes:
     def __init__(self, timer: StepTimer | None = None) -> None:
         """Create a record without any wrappers. It tells `timer` when the script may fetch a batch."""
         self.timer = timer or StepTimer()
+        self._has_several_passes = False
+        """Whether a forward pass has ever followed a backward pass within one step."""
         self.step = 0
         """A counter that grows each time this rank begins a step.
 
@@ -184,7 +186,9 @@ class Passes:
     def begin_forward(self, *, accumulates: bool) -> None:
         """Record a training forward pass; `accumulates` means that the script has disabled averaging."""
         self.num_forwards += 1
-        self.timer.close_gap()
+        if self.num_ended:
+            self._has_several_passes = True
+            self.timer.close_gap()
         self.by_hand = accumulates
 
     def begin_backward(self, *, accumulates: bool) -> None:
@@ -195,7 +199,8 @@ class Passes:
     def end_backward(self) -> None:
         """Record that the backward pass of a forward pass is complete."""
         self.num_ended += 1
-        self.timer.open_gap()
+        if self._has_several_passes:
+            self.timer.open_gap()
 
     def skip_gradients(self) -> None:
         """Record that this step only votes and computes no gradients."""

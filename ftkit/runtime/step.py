@@ -444,7 +444,10 @@ class TrainingStep:
             reduced, saving = reduced[: -len(saving)], reduced[-len(saving) :]
         end = 0 if reduced is None else len(reduced) - len(times)
         outcome = self.rank.count(reduced and reduced[: end - SLOTS])
-        agreed = self._agree(outcome + saving + self.meter.group_words())
+        if self._connections.group_votes is None:
+            agreed = outcome + saving
+        else:
+            agreed = self._agree(outcome + saving + self.meter.group_words())
         committed = self.rank.conclude(agreed[: len(outcome)])
         if committed and reduced:
             middle = len(outcome) + len(saving)

@@ -115,7 +115,8 @@ class StepTimer:
     def close_gap(self) -> None:
         """Record that the script has its batch."""
         if self._gap_from is not None:
-            self._gaps_s += self._compute_s() - self._gap_from
+            running_s = monotonic() - self.since if self._use == _COMPUTE else 0.0
+            self._gaps_s += self._spent[_COMPUTE] + running_s - self._gap_from
             self._gap_from = None
 
     def own(self) -> tuple[float, float]:
