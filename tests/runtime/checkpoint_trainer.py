@@ -30,6 +30,11 @@ def build(args: argparse.Namespace) -> tuple[torch.nn.Module, torch.Tensor]:
     return torch.nn.Sequential(*layers).double(), torch.randn(SAMPLES, 8).double()
 
 
+def group_mesh() -> dist.DeviceMesh:
+    dist.init_process_group("gloo")
+    return dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
+
+
 def pace(args: argparse.Namespace, step: int) -> None:
     """Train slowly from the step `--slow-from`, and stop at `--hold-at`, so that the test can act."""
     time.sleep(args.period_ms / 1000 * (step >= args.slow_from))
@@ -66,8 +71,7 @@ def synchronous(args: argparse.Namespace, model: torch.nn.Module, data: torch.Te
         manager.on_event(lambda event: say(event=event.kind, step=event.step, detail=event.detail))
         mesh, net = None, model
         if args.kind == "hsdp":
-            dist.init_process_group("gloo")
-            mesh = dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
+            mesh = group_mesh()
             ftkit.fully_shard(manager, model, mesh=mesh)
         else:
             net = ftkit.DistributedDataParallel(manager, model)
@@ -96,12 +100,17 @@ def synchronous(args: argparse.Namespace, model: torch.nn.Module, data: torch.Te
 
 def local(args: argparse.Namespace, model: torch.nn.Module, data: torch.Tensor) -> None:
     """All replicas train on the same batches, so their inner optimizers are equal and a resume is exact."""
+    is_sharded = args.kind == "sharded-diloco"
+    if is_sharded:
+        from torch.distributed.fsdp import fully_shard  # The import is slow.
+
+        fully_shard(model, mesh=group_mesh())
     inner = torch.optim.AdamW(model.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.98)
     with ftkit.Manager(state={"optimizer": inner}) as manager:
         manager.on_event(lambda event: say(event=event.kind, step=event.step, detail=event.detail))
         manager.on_commit(lambda step: say(ok=True, step=step, n=len(manager.members()), t=time.monotonic()))
-        if args.kind == "diloco":
+        if args.kind != "localsgd":
             training = ftkit.DiLoCo(manager, model, inner, sync_every=2, schedulers=[scheduler])
         else:
             training = ftkit.LocalSGD(manager, model, inner, sync_every=2)
@@ -112,7 +121,9 @@ def local(args: argparse.Namespace, model: torch.nn.Module, data: torch.Tensor) 
                 (model(batch) - batch).square().mean().backward()
                 pace(args, manager.current_step())
                 inner.step()
-        say_done(list(model.parameters()), manager.current_step(), inner)
+        say_done(
+            [p.full_tensor() if is_sharded else p for p in model.parameters()], manager.current_step(), inner
+        )
 
 
 def say_done(
@@ -124,7 +135,9 @@ def say_done(
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--kind", choices=["plain", "hsdp", "diloco", "localsgd"], default="plain")
+    parser.add_argument(
+        "--kind", choices=["plain", "hsdp", "diloco", "localsgd", "sharded-diloco"], default="plain"
+    )
     parser.add_argument("--epochs", type=int, default=4, help="each has 8 steps or rounds")
     parser.add_argument("--width", type=int, default=16)
     parser.add_argument("--period-ms", type=float, default=0)

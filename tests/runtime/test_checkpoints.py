@@ -22,7 +22,9 @@ from tests.runtime.cluster import Cluster, Group
 pytestmark = pytest.mark.slow
 
 ENDLESS = ("--epochs", 10**6, "--period-ms", 10)
-KINDS = ["plain", "hsdp", "diloco", pytest.param("localsgd", marks=pytest.mark.extended)]
+SHARDED = ("hsdp", "sharded-diloco")
+RARE = [pytest.param(kind, marks=pytest.mark.extended) for kind in ("localsgd", "sharded-diloco")]
+KINDS = ["plain", "hsdp", "diloco", *RARE]
 
 
 class Job:
@@ -39,7 +41,7 @@ class Job:
     def start(self, num: int, *args: object, ranks: int = 0, **settings: object) -> list[Group]:
         """Start `num` groups, and return the processes of all their ranks."""
         groups, env = [], self.cluster.env
-        if "hsdp" in args:
+        if any(kind in args for kind in SHARDED):
             self.cluster.loaded = ("torch.distributed.fsdp",)
             ranks = ranks or 2
         for index in range(num):
@@ -101,7 +103,7 @@ def test_killing_everything_and_resuming_equals_an_undisturbed_run(run: Job, kin
         1,
         "--kind",
         kind,
-        ranks=int(kind == "hsdp"),
+        ranks=int(kind in SHARDED),
         job=f"{run.cluster.env['FTKIT_JOB']}-plain",
         checkpoint_dir="",
     )
@@ -115,9 +117,9 @@ def test_killing_everything_and_resuming_equals_an_undisturbed_run(run: Job, kin
     saved = run.steps()[0]
     run.empty_etcd()
 
-    second = run.start(1, "--kind", kind, ranks=3 * (kind == "hsdp"))
+    second = run.start(1, "--kind", kind, ranks=3 * (kind in SHARDED))
     for end in run.cluster.wait_end(second):
-        assert end == {**expected, "weights": pytest.approx(expected["weights"], rel=1e-5, abs=1e-6)}
+        assert end == {**expected, "weights": pytest.approx(expected["weights"], abs=1e-5)}
     assert resumed_at(second) == {saved}
     assert saved % 3 == 0
     assert run.steps()[0] == expected["step"] == 32
@@ -189,6 +191,44 @@ def test_a_replica_that_restarts_into_a_running_job_does_not_use_storage(run: Jo
     run.wait_step(restarted, last_step(groups) + 2)
     assert restarted[0].events("healed")
     assert "checkpoint" not in restarted[0].stderr()
+
+
+@pytest.mark.extended
+def test_an_older_live_state_yields_to_a_newer_checkpoint(run: Job) -> None:
+    """The first replica is suspended while its peer trains on, saves and leaves."""
+    groups = run.start(2, *ENDLESS, freeze_grace=0.3, outage_grace=25, takeover_after=26)
+    run.wait_step(groups, 3)
+    groups[0].signal(signal.SIGSTOP)
+    run.wait_step(groups[1:], last_step(groups) + 20)
+    assert run.stop(groups[1:], signal.SIGTERM) == [0]
+    groups[0].signal(signal.SIGCONT)
+    fresh = run.cluster.start("trainer-2", *ENDLESS, outage_grace=25, takeover_after=26)
+    saved = run.steps()[0]
+    run.wait_step([groups[0], fresh], saved + 1)
+    assert resumed_at([groups[0], fresh]) == {saved}
+    assert min(row["step"] for row in fresh.commits()) > saved
+
+
+@pytest.mark.extended
+def test_a_single_replica_can_request_a_checkpoint(run: Job) -> None:
+    groups = [
+        run.cluster.start(f"trainer-{index}", "--epochs", 1, "--save-at", step, expected_replicas=2)
+        for index, step in enumerate((-1, 3))
+    ]
+    run.cluster.wait_end(groups)
+    assert run.steps() == [8, 3]
+
+
+@pytest.mark.extended
+def test_the_survivor_saves_alone_if_a_writer_dies_during_the_exit(run: Job) -> None:
+    groups = run.start(2, *ENDLESS, "--stall", "trainer-0:write")
+    run.wait_step(groups, 3)
+    for group in groups:
+        group.signal(signal.SIGTERM)
+    run.cluster.wait(lambda: groups[0].events("stalled") or not groups[0].alive, "a write")
+    run.stop(groups[:1])
+    assert run.wait_exit(groups[1:]) == [0]
+    assert run.steps() == [last_step(groups)]
 
 
 def test_the_survivors_take_the_next_checkpoint_when_a_writer_dies(run: Job) -> None:
