@@ -24,6 +24,8 @@ examples:
   ftkit bench recovery --failure backward      kill the group during its backward pass
   ftkit bench recovery --nproc-per-group 2     the same with a sharded model
   ftkit bench recovery --sync-every 50         the same with local training (steps do not wait for peers)
+  ftkit bench join                             cost of a join when 1 GiB of the model is frozen
+  ftkit bench join --link 1000mbit             the same between simulated hosts
   ftkit bench local --quantize int8            cost of local training, with averages sent as 8-bit integers
   ftkit bench local --speeds 1,1,0.5,0.25      how much slow groups slow down a fast group
   ftkit bench local --link 100mbit             speedup over data parallel training on a slow link
@@ -67,6 +69,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         lease_ttl=(5, "time to live of the etcd lease in seconds"),
         seed=(0, "seed for the failure times"),
     )
+
+    join = which.add_parser(
+        "join", help="what a join costs the other groups when most of the model is frozen"
+    )
+    _numbers(
+        join,
+        groups=(3, "replica groups"),
+        frozen_mib=(1024, "MiB of frozen parameters"),
+        layers=(4, "layers, each with one frozen and two trained tensors"),
+        period_ms=(90.0, "simulated compute time per step in ms"),
+        trials=(3, "number of joins without the frozen parameters, and also with them"),
+    )
+    between = "run each group on a simulated host with a link of this many Mbit/s; requires root"
+    join.add_argument("--link", type=number, metavar="MBIT", help=between)
 
     local = which.add_parser(
         "local", help="what local training (DiLoCo) costs: time, bytes, and pauses when a group is killed"
@@ -168,8 +184,10 @@ def run(args: argparse.Namespace) -> int:
         "pairs": 1,
         "reps": 1,
         "rounds": 0,
+        "layers": 1,
         "nproc_per_group": 1,
         "state_mib": 0,
+        "frozen_mib": 0,
         "period_ms": 0,
     }
     for name, least in least_of.items():

@@ -1,0 +1,98 @@
+"""`ftkit bench join`: measure what a join costs the other replicas when most of the model is frozen.
+
+The model has small trained adapters between large frozen tensors, as in LoRA. Each trial kills one group and
+lets it rejoin, first without the frozen tensors and then with them. The other groups time their steps from
+commit to commit, from the start of the new process until it has committed a few steps.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from argparse import Namespace
+from pathlib import Path
+
+from ftkit.errors import ConfigError
+from ftkit.lab.bench.figures import Progress, Row, chosen, median, write_flags
+from ftkit.lab.bench.recovery import commits, wait_commits
+from ftkit.lab.chaos.job import ChaosJob
+from ftkit.lab.faults.netns import missing
+from ftkit.lab.job import PATIENCE_S, Setup
+from ftkit.lab.oracle.survivors import pauses
+
+WORKER = Path(__file__).with_name("join_worker.py")
+STEPS = 10
+"""The number of steps that all groups train together before and after each join."""
+
+
+def measure(args: Namespace, progress: Progress) -> Row:
+    """Let a group rejoin `args.trials` times with and without the frozen tensors, and return the medians."""
+    if args.link and (why_not := missing()):
+        raise ConfigError(f"--link needs network namespaces: {why_not}")
+    link = {"bytes_per_s": args.link * 1e6 / 8} if args.link else {}
+    limit_s = PATIENCE_S + 4 * args.frozen_mib * 2**20 / link.get("bytes_per_s", 1e8)
+    each: list[Row] = []
+    with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
+        folder = Path(name)
+        lacks = folder / "lacks"
+        flags = write_flags(
+            journal=folder / "journal", lacks=lacks, **chosen(args, "frozen_mib", "layers", "period_ms")
+        )
+        setup = Setup(
+            folder=folder,
+            script=(WORKER, flags),
+            takes_orders=False,
+            groups=args.groups,
+            lease_ttl=10,
+            look_s=0.1,
+            restart_delay_s=2.0,
+        )
+        with ChaosJob(setup, machines=bool(link), **link) as job:
+            job.start()
+            wait_commits(job, job.names, STEPS, 0.0, args.groups)
+            for number in range(2 * args.trials):
+                has_frozen = bool(number % 2)
+                lacks.unlink() if has_frozen else lacks.touch()
+                result = _trial(job, job.names[number % args.groups], limit_s)
+                each.append({"joiner_has_frozen": has_frozen, **result})
+                progress(f"join {number + 1} of {2 * args.trials}: {each[-1]}")
+    rows = [
+        {
+            key: trials[0][key] if key == "joiner_has_frozen" else median([t[key] for t in trials])
+            for key in each[0]
+        }
+        for trials in (each[::2], each[1::2])
+    ]
+    settings = chosen(args, "groups", "frozen_mib", "layers", "period_ms", "trials")
+    return {"bench": "join", **settings, "link_mbit": args.link, "rows": rows, "each": each}
+
+
+def _trial(job: ChaosJob, victim: str, limit_s: float) -> Row:
+    """Kill a group, and measure its return."""
+    history, groups = job.history, len(job.names)
+    old = history.newest_life(victim)
+    job.victim(victim).strike("kill")
+    job.wait_for(lambda: history.newest_life(victim) is not old, f"{victim} to start again")
+    life = history.newest_life(victim)
+    assert life is not None, "the restarted process is in the history"
+    job.wait_for(lambda: bool(life.commits), f"{victim} to rejoin", limit_s)
+    joined = life.commits[min(3, len(life.commits) - 1)].monotonic
+    wait_commits(job, job.names, STEPS + 3, joined, groups)
+    settled = commits(job, victim, joined, groups)[2]
+    others = [pause for pause in pauses(history) if pause.replica != victim and pause.until > life.since]
+    # A step is compared with the usual step of all groups, which the join leads to.
+    usual_s = median([pause.seconds for pause in others if pause.since > settled])
+    longest_s = max(pause.seconds for pause in others if pause.since < settled)
+    events = [line for line in history.lines(victim, "event") if line.monotonic > life.since]
+    ahead, healed, trained = (
+        sum(line.bytes for line in events if line.kind == kind)
+        for kind in ("copied_ahead", "healed", "trained")
+    )
+    return {
+        "usual_step_ms": round(1e3 * usual_s, 1),
+        "longest_step_ms": round(1e3 * longest_s, 1),
+        "longest_over_usual": round(longest_s / usual_s, 3),
+        "bytes_ahead": ahead,
+        "bytes_healed": healed,
+        "moved_over_trained": round((ahead + healed) / trained, 3),
+        "rejoin_s": round(life.commits[0].monotonic - life.since, 2),
+    }

@@ -1,0 +1,65 @@
+"""One replica of `ftkit bench join`, which trains small adapters on a large frozen model."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import ftkit
+from ftkit.lab.bench.figures import read_flags
+from ftkit.lab.bench.trainer import open_journal, place_of
+
+WIDTH, TOTAL_RANK = 288, 256
+"""The width of the model, and the sum of its adapters' ranks. With Adam, the trained state has 1.8 MB."""
+
+
+class Adapted(nn.Module):
+    """A frozen matrix with a trained low-rank adapter.
+
+    The forward pass uses only the first rows of the matrix, so the step time does not depend on its size.
+    """
+
+    def __init__(self, nbytes: int, rank: int, *, is_loaded: bool) -> None:
+        super().__init__()
+        base = torch.empty(max(WIDTH, nbytes // (4 * WIDTH)), WIDTH)
+        base[:] = torch.rand(WIDTH) / WIDTH * is_loaded
+        self.base = nn.Parameter(base, requires_grad=False)
+        self.down, self.up = nn.Linear(WIDTH, rank, bias=False), nn.Linear(rank, WIDTH, bias=False)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """Apply the layer."""
+        y: torch.Tensor = x + (x @ self.base[:WIDTH] + self.up(self.down(x))) / 10
+        return y
+
+
+def train(args: Any) -> None:
+    """Train forever. If the file `args.lacks` exists, start with zeros in place of the frozen tensors."""
+    torch.manual_seed(0)
+    nbytes, is_loaded = args.frozen_mib * 2**20 // args.layers, not Path(args.lacks).exists()
+    rank = max(1, TOTAL_RANK // args.layers)
+    model = nn.Sequential(*(Adapted(nbytes, rank, is_loaded=is_loaded) for _ in range(args.layers)))
+    adapters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    adam = torch.optim.Adam(adapters, lr=1e-4, fused=True)
+    manager = ftkit.Manager(state={"model": model, "optimizer": adam})
+    net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, adam)
+    log = open_journal(args.journal, manager)
+    log("event", kind="trained", bytes=3 * sum(parameter.nbytes for parameter in adapters))
+    kinds = ("copied_ahead", "healed")
+    manager.on_event(lambda e: log("event", kind=e.kind, **e.detail) if e.kind in kinds else None)
+    while True:
+        before = manager.current_step()
+        optimizer.zero_grad()
+        loss = net(torch.rand(1, WIDTH)).square().mean()
+        time.sleep(args.period_ms / 1e3)  # Simulate additional computation.
+        loss.backward()
+        optimizer.step()
+        log("step", committed=manager.current_step() > before, **place_of(manager))
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    train(read_flags())
