@@ -70,6 +70,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         seed=(0, "seed for the failure times"),
     )
 
+    recovery.add_argument(
+        "--standby", action="store_true", help="restart the group at once, in a standby process"
+    )
+
     join = which.add_parser(
         "join", help="what a join costs the other groups when most of the model is frozen"
     )

@@ -53,6 +53,8 @@ examples:
     ftkit launch --groups 2 --first-index 2 --expected-replicas 4 --etcd http://10.0.0.1:2379 -- train.py
   time out a lost machine after 3 s and a stuck collective after 20 s:
     ftkit launch --groups 2 --lease-ttl 3 --timeout 20 -- train.py
+  restart a failed group without importing torch and transformers again:
+    ftkit launch --groups 2 --standby transformers -- train.py
   keep each group's output in a file:
     ftkit launch --groups 2 --log-dir logs -- train.py
 
@@ -60,6 +62,7 @@ exit code: 0 if all groups succeeded, otherwise the code of the first group that
 signal n). A launched shell script should `exec` its last command, so that SIGTERM reaches it.
 """
 
+_STANDBY_DELAY_S = 0.05
 _OF_EACH_GROUP = ("replica_id", "group_rank", "group_world_size", "master_addr", "master_port")
 _FLAGS = (*CONNECTION, "min_replicas", "expected_replicas")
 _TRAINERS = tuple(
@@ -94,8 +97,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     text += f"(default: {most})"
     ends.add_argument("--max-restarts", type=argument(whole(-1)), default=most, metavar="N", help=text)
+    text = (
+        "keep a second process per rank that has imported torch and these comma-separated modules, and "
+        "restart the rank in it (default: no standby)"
+    )
+    ends.add_argument("--standby", type=_modules, nargs="?", const=(), metavar="MODULES", help=text)
+    text = (
+        f"first restart delay, doubled after each restart (default: {LaunchSpec.restart_delay_s:g} s, "
+        f"with --standby {_STANDBY_DELAY_S:g} s)"
+    )
+    ends.add_argument("--restart-delay", type=argument(seconds()), metavar="S", help=text)
     for flag, default, text in (
-        ("--restart-delay", LaunchSpec.restart_delay_s, "first restart delay, doubled after each restart"),
         ("--max-restart-delay", LaunchSpec.max_restart_delay_s, "maximum restart delay"),
         ("--healthy-after", LaunchSpec.healthy_after_s, "run time after which the restart count is reset"),
         ("--grace", LaunchSpec.grace_s, "time between SIGTERM and SIGKILL when stopping groups"),
@@ -112,6 +124,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--no-color", action="store_true", help="no colours in a terminal")
     add_program(parser)
     add_settings(parser, _TRAINERS, title="settings of the trainers", about=_ABOUT_TRAINERS)
+
+
+def _modules(text: str) -> tuple[str, ...]:
+    names = tuple(text.split(","))
+    if text.endswith(".py") or not all(part.isidentifier() for name in names for part in name.split(".")):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a list of modules such as transformers,datasets; put -- before the script"
+        )
+    return names
 
 
 def add_program(parser: argparse.ArgumentParser) -> None:
@@ -184,6 +205,7 @@ def _settings(args: argparse.Namespace) -> tuple[Settings, str]:
 
 def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
     """Build the launch specification from the flags, or raise ConfigError."""
+    delay_s = LaunchSpec.restart_delay_s if args.standby is None else _STANDBY_DELAY_S
     spec = LaunchSpec(
         argv=program(args),
         num_groups=args.groups,
@@ -193,11 +215,12 @@ def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
         first_index=args.first_index,
         devices_per_group=args.devices_per_group,
         max_restarts=args.max_restarts,
-        restart_delay_s=args.restart_delay,
+        restart_delay_s=delay_s if args.restart_delay is None else args.restart_delay,
         max_restart_delay_s=args.max_restart_delay,
         healthy_after_s=args.healthy_after,
         grace_s=args.grace,
         log_dir=args.log_dir,
+        standby=args.standby,
     )
     if settings.alone:
         raise ConfigError(

@@ -159,6 +159,8 @@ class Setup:
     min_replicas: int = 1
     max_restarts: int = -1
     restart_delay_s: float = 0.2
+    standby: bool = False
+    """Whether the launchers keep a standby process for each rank."""
     lease_ttl: int = 2
     timeout: float = 20.0
     settings: Mapping[str, object] = field(default_factory=dict)
@@ -236,6 +238,7 @@ class LocalJob:
         words += ["--job", JOB, "--etcd", ",".join(etcd), "--min-replicas", setup.min_replicas]
         words += ["--max-restarts", setup.max_restarts, "--restart-delay", setup.restart_delay_s]
         words += ["--max-restart-delay", max(1.0, setup.restart_delay_s), "--grace", END_S / 2]
+        words += ["--standby"] if setup.standby else []
         words += ["--log-dir", self.logs, "--"]
         if setup.takes_orders:
             words += ["-m", "ftkit.lab.faults.inside", "--orders", setup.folder / "orders"]

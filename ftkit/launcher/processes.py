@@ -1,4 +1,4 @@
-"""Signal and reap the processes of ranks, and receive the signals that ask a launcher to stop.
+"""Start, signal and reap the processes of ranks, and receive the signals that ask a launcher to stop.
 
 Each rank is started in its own POSIX session. Ctrl-C in the terminal therefore reaches only the launcher.
 """
@@ -10,7 +10,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping, Sequence
 
 LOOK_S = 0.05
 """The polling interval of a launcher's main loop, in seconds."""
@@ -21,6 +21,22 @@ A wrapper such as `timeout` may send two signals for a single request to stop.
 """
 NOT_STARTED = 127
 """The exit code for a rank that could not be started, following the shell's convention."""
+
+
+def start_rank(
+    argv: Sequence[str], env: Mapping[str, str], *, stdin: int = subprocess.DEVNULL
+) -> subprocess.Popen[str]:
+    """Start a process whose output and errors go to one pipe."""
+    return subprocess.Popen(
+        argv,
+        env=env,
+        stdin=stdin,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        encoding="utf-8",
+        errors="replace",
+        start_new_session=True,
+    )
 
 
 def terminate(process: subprocess.Popen[str]) -> None:

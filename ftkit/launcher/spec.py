@@ -62,9 +62,18 @@ class LaunchSpec:
     grace_s: float = 30.0
     """The time between SIGTERM and SIGKILL."""
     log_dir: Path | None = None
+    standby: tuple[str, ...] | None = None
+    """The modules that each rank's standby process imports besides torch, or None for no standbys."""
 
     def __post_init__(self) -> None:
-        """Raise ConfigError if the minimum number of ranks exceeds the number of ranks."""
+        """Raise ConfigError if the fields contradict each other."""
+        is_script = self.argv[0] == sys.executable and self.argv[1:2] and self.argv[1].endswith((".py", "-m"))
+        if self.standby is not None and not is_script:
+            raise ConfigError(
+                f"--standby cannot run the command {self.argv[0]}; launch a .py file or -m module directly"
+            )
+        if self.standby is not None and self.max_restarts == 0:
+            raise ConfigError("--standby has no effect with --max-restarts 0; remove one of them")
         if self.least_ranks > self.num_ranks:
             raise ConfigError(
                 f"--min-nproc-per-group {self.least_ranks} is too large: a group has {self.num_ranks} ranks"

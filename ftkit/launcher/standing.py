@@ -118,6 +118,10 @@ class Standing:
         """Return True if the group has trained since its last start and then left on request."""
         return self._groups[name].was_in_quorum and self.has_left(name)
 
+    def trains(self, name: str) -> bool:
+        """Return True if the group has committed a step since its last start, and still runs."""
+        return self._groups[name].trains
+
     def has_trained(self, name: str) -> bool:
         """Return True if the group has trained since its last start and did not leave on request."""
         return self._groups[name].was_in_quorum and not self.was_asked(name)

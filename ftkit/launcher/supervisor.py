@@ -20,8 +20,9 @@ from ftkit.launcher.group import Act, Effect, GroupMachine, Phase
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.hearing import Hearing
 from ftkit.launcher.output import Console, pass_on
-from ftkit.launcher.processes import LOOK_S, NOT_STARTED, exited, kill, stop_signals, terminate
+from ftkit.launcher.processes import LOOK_S, NOT_STARTED, exited, kill, start_rank, stop_signals, terminate
 from ftkit.launcher.spec import LaunchSpec, rank_environment
+from ftkit.launcher.standby import Standbys
 from ftkit.launcher.standing import Standing
 
 _LAST_WORDS_S = 0.05
@@ -69,6 +70,7 @@ class Supervisor:
         self._groups = [
             GroupMachine(spec, index, uniform=random.random, now=now) for index in range(spec.num_groups)
         ]
+        self._standbys = {group: Standbys(spec) for group in self._groups}
         self._failed: list[GroupMachine] = []
         self._failed_after: tuple[str, int] | None = None
         """The name and exit code of a group whose script failed after it had finished training."""
@@ -103,6 +105,7 @@ class Supervisor:
             self._heeded += 1
             self._stop(self._signals[self._heeded - 1].name, now)
         for group in self._groups:
+            self._keep_standbys(group)
             self._carry_out(group, group.tick(now))
         self._reap()
         self._hear()
@@ -139,28 +142,15 @@ class Supervisor:
         if spec.nproc is not None:
             self._ports[group.index] = free_port(self._ports.values())
         self._standing.started(name, now)
-        for number in range(len(group.places)):
-            env = rank_environment(
-                spec,
-                self._env,
-                index=group.index,
-                rank=number,
-                port=self._ports.get(group.index, 0),
-                places=group.places,
-            )
+        environments = self._environments(group)
+        released = self._standbys[group].release(environments)
+        for number, env in enumerate(environments):
             try:
-                process = subprocess.Popen(
-                    spec.argv,
-                    env=env,
-                    stdin=subprocess.DEVNULL,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.STDOUT,
-                    encoding="utf-8",
-                    errors="replace",
-                    start_new_session=True,
-                )
+                process = released.pop(number, None) or start_rank(spec.argv, env)
             except OSError as error:
                 self._say(f"{name}: could not start {spec.argv[0]}: {error}")
+                for standby in released.values():
+                    kill(standby)
                 for missing in range(number, len(group.places)):
                     self._carry_out(group, group.rank_exited(missing, NOT_STARTED, now))
                 return
@@ -171,6 +161,22 @@ class Supervisor:
                 target=pass_on, args=(process.stdout, self._console, label, group.index, log), daemon=True
             )
             output.start()
+
+    def _environments(self, group: GroupMachine) -> list[dict[str, str]]:
+        port, places = self._ports.get(group.index, 0), group.places
+        return [
+            rank_environment(self._spec, self._env, index=group.index, rank=rank, port=port, places=places)
+            for rank in range(len(places))
+        ]
+
+    def _keep_standbys(self, group: GroupMachine) -> None:
+        standbys = self._standbys[group]
+        messages = standbys.check()
+        if group.phase is Phase.OVER:
+            standbys.stop()
+        elif standbys.are_due and group.phase is Phase.RUNNING and self._standing.trains(group.name):
+            messages += standbys.start(self._environments(group))
+        self._say(*(f"{group.name}: {text}" for text in messages))
 
     def _reap(self) -> None:
         """Reap the child processes that have exited, and update their groups."""
@@ -198,6 +204,8 @@ class Supervisor:
 
     def _clean_up(self) -> None:
         """Kill all remaining processes, regardless of how the loop ended."""
+        for standbys in self._standbys.values():
+            standbys.stop()
         for rank in self._ranks.values():
             kill(rank.process)
         for rank in self._ranks.values():

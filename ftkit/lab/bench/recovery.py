@@ -39,6 +39,8 @@ FAULTS = {
 "hang" is missing because `trial` injects that fault itself.
 """
 FOR_GOOD_S = 1e6
+STANDBY_S = 6.0
+"""The seconds that a standby gets for its imports before the next failure."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
@@ -70,13 +72,15 @@ def measure(args: Namespace, progress: Progress) -> Row:
             ranks=ranks,
             lease_ttl=args.lease_ttl,
             look_s=0.1,
-            restart_delay_s=1.0,  # Let the survivors train without the victim first.
+            restart_delay_s=0.0 if args.standby else 1.0,  # Let the survivors train without the victim first.
+            standby=args.standby,
             settings={"timeout": None, "progress_timeout": 2.0 if args.failure == "hang" else None},
         )
         with LocalJob(setup) as job:
             job.start()
             for number in range(args.trials):
                 wait_commits(job, job.names, 20, time.monotonic(), args.groups)
+                time.sleep(STANDBY_S * args.standby)
                 time.sleep(dice.uniform(0.0, 0.1))  # Let the failure hit a random part of the step.
                 each.append(trial(job, job.names[number % args.groups], args.failure))
                 progress(f"trial {number + 1} of {args.trials}: {each[-1]}")
@@ -94,6 +98,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
         "pause_max_ms": round(max(pauses_ms), 3),
         "to_next_commit_p50_ms": median(next_ms),
         "failed_steps": sum(result["failed_steps"] for result in each),
+        "standby": args.standby,
+        "failure_to_commit_s": median([result["failure_to_commit_s"] for result in each]),
         "rejoin_s": median(rejoins_s),
         "rejoin_spread_s": spread(rejoins_s),
         "join_pause_ms": median(joins_ms),
@@ -129,9 +135,11 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
     assert again is not None, "the restarted process is in the history"
     wait_commits(job, job.names, 5, again.since, groups)
     joined = again.commits[0].monotonic
-    result["rejoin_s"] = joined - again.since
-    result["join_pause_s"] = max(_longest_pause(job, name, again.since, joined + 1.0) for name in survivors)
-    result["join_failed_steps"] = _failed_steps(job, survivors, again.since)
+    started = max(again.since, failed_at)  # A standby is older than the failure.
+    result["failure_to_commit_s"], result["rejoin_s"] = joined - failed_at, joined - started
+    since = max(again.since, *(times[2] for times in after.values()))
+    result["join_pause_s"] = max(_longest_pause(job, name, since, joined + 1.0) for name in survivors)
+    result["join_failed_steps"] = _failed_steps(job, survivors, since)
     return result
 
 

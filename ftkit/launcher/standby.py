@@ -1,0 +1,82 @@
+"""Keep a standby process for each rank, so that a restart does not have to import torch again.
+
+A standby runs `standby_rank.py`. It is started while its group trains, so that its imports delay no join.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+
+from ftkit.launcher.processes import kill, start_rank
+from ftkit.launcher.spec import LaunchSpec
+
+_CODE = "from ftkit.launcher.standby_rank import main; main()"
+
+
+class Standbys:
+    """The standby processes of one replica group."""
+
+    def __init__(self, spec: LaunchSpec) -> None:
+        self._spec = spec
+        self._waiting: dict[int, subprocess.Popen[str]] = {}
+        """The standbys by rank."""
+        self._num_ranks = 0
+        """The size of the group for which standbys were started since the last restart, or 0."""
+
+    @property
+    def are_due(self) -> bool:
+        """Whether standbys are wanted, and none was started since the group's last start."""
+        return self._spec.standby is not None and not self._num_ranks
+
+    def start(self, environments: Sequence[Mapping[str, str]]) -> list[str]:
+        """Start one standby for each rank's environment, and return any messages for the user."""
+        python, *script = self._spec.argv
+        argv = [python, "-c", _CODE, ",".join(self._spec.standby or ()), *script]
+        self._num_ranks = len(environments)
+        try:
+            for rank, env in enumerate(environments):
+                self._waiting[rank] = start_rank(argv, env, stdin=subprocess.PIPE)
+        except OSError as error:
+            return [f"could not start a standby: {error}"]
+        return []
+
+    def check(self) -> list[str]:
+        """Forget the standbys that have exited, and return a message about each."""
+        messages = []
+        for rank in [rank for rank, process in self._waiting.items() if process.poll() is not None]:
+            with self._waiting.pop(rank) as process:
+                assert process.stdout is not None, "it writes to a pipe"
+                os.set_blocking(process.stdout.fileno(), False)  # A child of the standby may hold the pipe.
+                lines = ["no output"]
+                with contextlib.suppress(OSError):
+                    lines += os.read(process.stdout.fileno(), 1 << 16).decode(errors="replace").splitlines()
+            messages.append(f"the standby of rank {rank} has exited, so a restart will be slow: {lines[-1]}")
+        return messages
+
+    def release(self, environments: Sequence[Mapping[str, str]]) -> dict[int, subprocess.Popen[str]]:
+        """Let the standbys run the script, and return them by rank. The caller starts any other ranks."""
+        released = {}
+        # If the group has lost a rank, the standbys have imported torch with the wrong GPUs visible.
+        for rank in list(self._waiting) if len(environments) == self._num_ranks else ():
+            pipe = self._waiting[rank].stdin
+            assert pipe is not None, "it reads from a pipe"
+            with contextlib.suppress(BrokenPipeError):
+                with pipe:
+                    pipe.write(
+                        json.dumps({k: v for k, v in environments[rank].items() if k == "MASTER_PORT"})
+                    )
+                released[rank] = self._waiting.pop(rank)
+        self.stop()
+        return released
+
+    def stop(self) -> None:
+        """Kill the standbys."""
+        for process in self._waiting.values():
+            with process:
+                if process.poll() is None:
+                    kill(process)
+        self._waiting, self._num_ranks = {}, 0

@@ -1,0 +1,47 @@
+"""Import torch and other slow modules, wait until the launcher needs this rank, and then run the script.
+
+The launcher runs `main` with the arguments `MODULES SCRIPT...`, where `MODULES` is a comma-separated list. It
+releases the process by writing the variables that have changed since to standard input, as JSON.
+"""
+
+from __future__ import annotations
+
+import builtins
+import importlib
+import json
+import os
+import runpy
+import sys
+import types
+from pathlib import Path
+
+USUAL = ("torch", "torch._dynamo", "ftkit.manager", "ftkit.algorithms.ddp", "ftkit.algorithms.optimizer")
+"""The modules that every standby imports. torch imports `_dynamo` when the first optimizer is created."""
+
+
+def main() -> None:
+    """Run the script as `python SCRIPT...` would, once the launcher says so."""
+    modules, *sys.argv = sys.argv[1:]
+    is_module = sys.argv[0] == "-m"
+    sys.path[0] = str(Path.cwd() if is_module else Path(sys.argv[0]).resolve().parent)
+    for name in (*USUAL, *filter(None, modules.split(","))):
+        importlib.import_module(name)
+        if sys.modules["torch"].cuda.is_initialized():
+            sys.exit(
+                f"importing {name} initializes CUDA, and a standby must leave the GPU to the running rank"
+            )
+    variables = sys.stdin.read()
+    if not variables:  # The launcher has exited.
+        return
+    os.environ.update(json.loads(variables))
+    with open(os.devnull) as nothing:
+        os.dup2(nothing.fileno(), sys.stdin.fileno())
+    program = sys.modules["__main__"] = types.ModuleType("__main__")
+    vars(program)["__builtins__"] = builtins
+    if is_module:
+        # `python -m` calls this function. Unlike `run_module`, it leaves the module in place until the exit.
+        runpy._run_module_as_main(sys.argv.pop(1))  # type: ignore[attr-defined]
+    else:
+        program.__file__ = str(Path(sys.argv[0]).absolute())
+        code = compile(Path(program.__file__).read_bytes(), program.__file__, "exec", dont_inherit=True)
+        exec(code, vars(program))
