@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from torch import nn
 import ftkit
 from ftkit.manager import engine_of
 from ftkit.runtime.unchanged import copy_ahead, survey, writes
-from transport import HTTPTransport, SourceError
+from transport import HTTPTransport, Progress, SourceError
 
 SIZE = 1 << 18
 """The number of elements of each large tensor."""
@@ -44,10 +45,13 @@ def main():
     parser.add_argument("--change-late", action="store_true", help="change tensors just before a heal")
     parser.add_argument("--unwatched", action="store_true", help="act as if the kernel were old")
     parser.add_argument("--fail-ahead", action="store_true", help="let copying ahead fail halfway")
+    parser.add_argument("--slow-ahead", action="store_true", help="let copying ahead never finish")
     args = parser.parse_args()
     survey.MIN_TOTAL, survey.SURVEY_S, copy_ahead.REFRESH_S = SIZE, 0.3, 0.1
     if args.unwatched:
         writes._USERFAULTFD.clear()
+    if args.slow_ahead:
+        HTTPTransport.fetch_offer = stay_halfway
     if args.fail_ahead:
         HTTPTransport.fetch_offer = fail_halfway
     model = net = Model(args.seed)
@@ -90,6 +94,11 @@ def main():
 
 def asked_step(path):
     return int(path.read_text() or -1) if path.exists() else -1
+
+
+def stay_halfway(self, source, into, *, progress, **options):
+    progress(Progress(version="", bytes_done=10**9, bytes_total=4 * 10**9, num_sources=1, elapsed_s=12.0))
+    threading.Event().wait()
 
 
 def fail_halfway(self, source, into, *, before_write, **options):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from ftkit.cli.main import main
 from tests.runtime.frozen_trainer import SIZE
 
 pytestmark = pytest.mark.slow
@@ -59,11 +60,27 @@ def test_one_element_that_changes_after_the_copy_reaches_the_joiner(site, flags)
     assert 3 * LARGE < received(joiner, "healed") < 3 * LARGE + SMALL
 
 
+@pytest.mark.extended
 def test_a_copy_that_fails_halfway_is_repaired_by_the_heal(site):
     (source,) = offering(site, [site.start("a")])
     joiner = site.start("b", "--fail-ahead")
     joined(site, [source, joiner], 2)
     assert received(joiner, "healed") > 6 * LARGE
+
+
+@pytest.mark.extended
+def test_a_long_copy_shows_its_progress_and_is_not_taken_for_a_hang(site, etcd_url, job, capsys):
+    (source,) = offering(site, [site.start("a")])
+    joiner = site.start("b", "--slow-ahead", progress_timeout=1)
+
+    def is_shown():
+        main(["status", "--etcd", etcd_url, "--job", job])
+        return "copies unchanged tensors: 25 % of 4000 MB" in capsys.readouterr().out
+
+    site.wait(is_shown, "the status", [joiner])
+    steps = len(source.commits())
+    site.wait(lambda: len(source.commits()) > steps + 200, "the source to train on", [source, joiner])
+    assert "copying unchanged tensors from a: 25 % of 4000 MB after 12 s" in joiner.stderr()
 
 
 def test_a_spare_follows_changes_and_takes_over_with_a_small_heal(site):

@@ -8,6 +8,7 @@ costs time and nothing else, because a heal compares complete checksums.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -83,8 +84,8 @@ class Survey:
         if self._has_saved or self._state.beside_training:  # local training does not pause for a heal
             return
         self._has_saved = True
-        self.frozen = _if_large([r for p, r in self._parameters() if not p.requires_grad])
         try:
+            self.frozen = _if_large([r for p, r in self._parameters() if not p.requires_grad])
             self._note(self._state.save())
         except Exception as error:  # a heal reports the error if it persists
             logger.debug("could not save the state before joining, so nothing is copied ahead: %r", error)
@@ -106,10 +107,11 @@ class Survey:
             return
         if self._thread is not None and self._thread.is_alive():
             return
-        if is_due:
-            self._survey()
-        else:
-            self._start(self.checksums.reread)
+        try:
+            self._survey() if is_due else self._start(self.checksums.reread)
+        except Exception as error:  # an unusual kind of tensor must not end training
+            logger.warning("could not look for tensors that do not change, so joins may be slow: %r", error)
+            self._next = math.inf
 
     def _survey(self) -> None:
         self._num_surveys += 1
@@ -129,7 +131,10 @@ class Survey:
             if previous == candidate.sample and not candidate.skips:
                 unchanged[region.key] = region
             candidate.skips = max(0, candidate.skips - 1)
-        self._offer({name: r for name, r in self.regions.items() if r.key in unchanged}, anew=bool(written))
+        self._offer(
+            {name: r for name, r in self.regions.items() if r.key in unchanged and r.exists},
+            anew=bool(written),
+        )
         if written or not all(map(self.checksums.has, unchanged.values())):
             self._start(partial(self.checksums.learn, unchanged.values(), written))
 
