@@ -46,8 +46,14 @@ def ranks_of(pid: int) -> list[int]:
     name, parent = variables_of(pid).get("FTKIT_REPLICA_ID"), parent_of(pid)
     if not name or not parent or parent == 1:
         return [pid]
-    ranks = {p: int(variables_of(p).get("RANK", "0")) for p in children_of(parent) if is_trainer(p, name)}
+    running = (p for p in children_of(parent) if is_trainer(p, name) and not _is_standby(p))
+    ranks = {p: int(variables_of(p).get("RANK", "0")) for p in running}
     return sorted({pid, *ranks}, key=lambda p: ranks.get(p, 0))
+
+
+def _is_standby(pid: int) -> bool:
+    """Return whether a process is a standby that still waits on its pipe from the launcher."""
+    return "standby_rank" in " ".join(_texts(pid, "cmdline")) and Path(f"/proc/{pid}/fd/0").is_fifo()
 
 
 def variables_of(pid: int) -> dict[str, str]:

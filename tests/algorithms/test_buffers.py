@@ -108,7 +108,7 @@ def test_constant_buffers_cost_no_message_and_are_not_read(replicas, monkeypatch
         return counts
 
     summed, checksum = [], buffer_table.checksum
-    monkeypatch.setattr(buffer_table, "checksum", lambda tensors: summed.append(1) or checksum(tensors))
+    monkeypatch.setattr(buffer_table, "checksum", lambda *given: summed.append(1) or checksum(*given))
     for counts in replicas(2, train, **PATIENT):
         assert counts[0][2] > 0
         assert counts[2:] == [(1, 1, 0)] * 3

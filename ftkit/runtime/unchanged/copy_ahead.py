@@ -54,7 +54,7 @@ class CopyAhead:
         record: Callable[..., None],
     ) -> None:
         self._survey, self._settings, self._rank = survey, settings, rank
-        self._keeper, self._mailbox, self._progress, self._record = keeper, mailbox, progress, record
+        self._keeper, self._mailbox, self._progress, self.record = keeper, mailbox, progress, record
         self._stopping = self._is_prepared = False
         self._source = self._copied = ""
         """The replica that was last asked, and the id of its offer if that was copied completely."""
@@ -140,7 +140,7 @@ class CopyAhead:
         if copied and report.last is not None:
             kept, seconds = report.last.bytes_kept, report.last.elapsed_s
             received = report.last.bytes_done - kept
-            self._record("copied_ahead", source=name, bytes=received, bytes_kept=kept, seconds=seconds)
+            self.record("copied_ahead", source=name, bytes=received, bytes_kept=kept, seconds=seconds)
             text = "copied %.1f MB of unchanged tensors from %s in %.3f s; %.1f MB were already present"
             logger.info(text, received / 1e6, name, seconds, kept / 1e6)
         return True
