@@ -133,9 +133,9 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
     job.wait_for(lambda: job.history.newest_life(victim) is not old, f"{victim} to start again")
     again = job.history.newest_life(victim)
     assert again is not None, "the restarted process is in the history"
-    wait_commits(job, job.names, 5, again.since, groups)
-    joined = again.commits[0].monotonic
     started = max(again.since, failed_at)  # A standby is older than the failure.
+    wait_commits(job, job.names, 5, started, groups)
+    joined = again.commits[0].monotonic
     result["failure_to_commit_s"], result["rejoin_s"] = joined - failed_at, joined - started
     since = max(again.since, *(times[2] for times in after.values()))
     result["join_pause_s"] = max(_longest_pause(job, name, since, joined + 1.0) for name in survivors)
