@@ -88,15 +88,22 @@ class Schedule:
         self._retry_at = now + RETRY_S
 
 
+def can_tell(view: View, quorum_id: int) -> bool:
+    """Return whether `view` can show who was excluded after the quorum `quorum_id`.
+
+    An etcd that has lost its data cannot, until the members have written their quorum back (I8).
+    """
+    return view.quorum is not None and view.quorum.id >= quorum_id
+
+
 def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
     """Return those members of the quorum `quorum_id` that are alive and that no later quorum has excluded.
 
-    A member that leaves in a planned change is not excluded, so it can complete its checkpoint.
+    A member that leaves in a planned change is not excluded, so it can complete its checkpoint. The answer
+    is valid only if `can_tell` is true.
     """
     newest = view.quorum
     later = newest if newest is not None and quorum_id not in (newest.id, newest.after) else None
-    if later is not None and later.id < quorum_id:  # The view is older than the asking rank's quorum.
-        later = None
     kept = None if later is None else {seat[:2] for seat in later.seats}
     return [seat.replica_id for seat in seats if is_live(view, seat) and (kept is None or seat[:2] in kept)]
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 import msgspec
 
 from ftkit.core import events as ev
-from ftkit.core.checkpoints import remaining
+from ftkit.core.checkpoints import can_tell, remaining
 from ftkit.core.machine import Member
 from ftkit.core.model import Policy, Record
 from ftkit.core.seen import Seen
@@ -193,10 +193,10 @@ class CoreDriver:
         return self._core.complaint()
 
     def who_remains(self, question: WhoRemains) -> Remaining | None:
-        """Answer a rank's question about the members of a quorum. Return None before etcd has been read."""
+        """Answer a rank's question about the members of a quorum. Return None if etcd cannot tell."""
         self._check_staleness()
         age_s = self.etcd_age()
-        if age_s is None:
+        if age_s is None or not can_tell(self._core.seen, question.quorum_id):
             return None
         names = remaining(self._core.seen, question.quorum_id, question.seats)
         return Remaining(question.number, tuple(names), age_s)

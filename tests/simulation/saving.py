@@ -180,6 +180,7 @@ class SavingProcess(Process):
             if newest.step >= self.rank.plan.version.step:
                 self.rank.version, self.state = newest, self.directory.stored[newest]
                 self._tried = newest
+                self.num_commits = 0  # The checkpoint has replaced everything that this rank had trained.
             self.world.say(self.name, "resumes at %s", self.version)
             self.rank.resume(self.version)
             self._above = self.directory.highest
@@ -235,7 +236,7 @@ class SavingProcess(Process):
         directory, keeper = self.directory, self.trainer.keeper
         directory.shares.setdefault(name, set()).add(self.name)
         names = [seat.replica_id for seat in writers]
-        is_up = keeper is not None and keeper.alive
+        is_up = keeper is not None and keeper.alive and checkpoints.can_tell(keeper.machine.seen, quorum.id)
         left = checkpoints.remaining(keeper.machine.seen, quorum.id, writers) if is_up else names
         if is_up and names[0] == self.name and directory.shares[name] == set(names):
             age_s = self.world.now - max(self.trainer.contact(), self._voted_at)

@@ -13,7 +13,9 @@ from ftkit.core.rank import Rank
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seeds", [range(24), pytest.param(range(24, 600), marks=pytest.mark.extended)], ids=["first", "more"]
+    "seeds",
+    [[*range(24), 938, 1286], pytest.param(range(24, 600), marks=pytest.mark.extended)],
+    ids=["first", "more"],
 )
 def test_no_schedule_with_checkpoints_breaks_an_invariant(seeds):
     for seed in seeds:
