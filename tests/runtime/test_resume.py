@@ -80,6 +80,21 @@ def test_a_finished_job_stays_unchanged_and_can_be_trained_longer(tmp_path: Path
     assert stored(tmp_path) == [5, 3]
 
 
+def test_a_scheduler_that_the_script_steps_continues_exactly_after_a_finished_job(tmp_path: Path) -> None:
+    for steps in (3, 3, 5):
+        model, inner = build()
+        schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.5)
+        state = {"model": model, "optimizer": inner, "schedule": schedule}
+        with ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path) as manager:
+            optimizer = ftkit.Optimizer(manager, inner)
+            while manager.current_step() < steps:
+                backward(model, optimizer.zero_grad())
+                optimizer.step()
+                schedule.step()
+    assert schedule.last_epoch == 5
+    assert inner.param_groups[0]["lr"] == 0.1 * 0.5**5
+
+
 def test_a_damaged_checkpoint_is_skipped_with_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

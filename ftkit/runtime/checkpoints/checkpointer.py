@@ -75,7 +75,12 @@ class Checkpointer:
         self._requested = BROKEN
         """The last version that the script has saved with `save_checkpoint`."""
         self._voting_since = 0.0
-        self._discards = self._has_discarded = False
+        self._discards = False
+        """Whether the next step is the first one after a final checkpoint; see `before_vote`."""
+        self._discarded_at = 0
+        """The step of the final checkpoint, from the discarded step until the next step begins."""
+        self._reloads = False
+        """Whether the members must load that checkpoint again, because training continues after all."""
 
     @property
     def resumed(self) -> Checkpoint | None:
@@ -115,7 +120,8 @@ class Checkpointer:
 
     def greeting(self) -> list[int]:
         """Return this rank's values for the rendezvous of a quorum."""
-        return [self._claim.token, self.is_unsaved, *self.schedule.greeting(time.monotonic())]
+        schedule = self.schedule.greeting(time.monotonic())
+        return [self._claim.token, self.is_unsaved, self._discarded_at, *schedule]
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Take the combined values of a rendezvous, and decide what the members must do before they train."""
@@ -124,12 +130,14 @@ class Checkpointer:
         self._saver.staged.wait()  # A heal may follow.
         if not quorum.after:  # After a failure, some members may never have begun their shares.
             self._saver.stop()
-        self._claim.token, unsaved, *schedule = reduced
+        self._claim.token, unsaved, discarded_at, *schedule = reduced
         self.schedule.met(schedule, time.monotonic())
         self.contents.cuts = {name: record.cut for name, record in records.items()}
         if self.contents.layout is None:
             self.contents.layout = self._registry.parameter_layout()
         self._looks = has_no_state(plan.version, self._claim.token) or may_be_outdated(quorum, plan.version)
+        self._reloads = 0 < discarded_at == plan.version.step
+        self._looks = self._looks or self._reloads
         self._saves = bool(unsaved) and len(quorum.seats) < self._settings.min_replicas
         self._saves = self._saves and quorum.finished_at is None
         self._keep_claim()
@@ -177,9 +185,10 @@ class Checkpointer:
             return
         quorums.progress.mark(StepPhase.HEALING)
         quorums.blocked_since = time.monotonic()
+        before = self._resumer.loaded
         try:
             is_new = has_no_state(plan.version, self._claim.token)
-            if is_new or self._resumer.is_outdated(plan.version, looks=self._leads):
+            if is_new or self._reloads or self._resumer.is_outdated(plan.version, looks=self._leads):
                 self._resumer.resume(plan.version, leads=self._leads)
         except GroupError as error:
             quorums.fail(error)
@@ -192,7 +201,9 @@ class Checkpointer:
             quorums.blocked_since = None
         self._keep_claim()
         resumed = self.resumed
-        if resumed is not None and self.contents.local is None:
+        if self._reloads:
+            self._discards, self._discarded_at = False, 0
+        elif resumed is not None and resumed is not before and self.contents.local is None:
             self._discards = resumed.info.get("reason") == Reason.FINAL.value
 
     # -- a step ----------------------------------------------------------------------------------------
@@ -201,8 +212,8 @@ class Checkpointer:
         """Begin the checkpoint that the members have agreed on, if any. The state is that of a heal now."""
         if self._rank.loop.place or self._rank.phase is not Phase.READY:
             return
-        if self._has_discarded:
-            self._discards = self._has_discarded = False
+        if self._discarded_at:
+            self._discards, self._discarded_at = False, 0
         if self.schedule.due:
             with self._stalling():
                 self._saver.start()
@@ -212,12 +223,15 @@ class Checkpointer:
 
         A loop such as `while manager.current_step() < 1000` begins that step before it knows the step
         number. The discarded step lets the loop end, so running a finished job again changes nothing.
+
+        If the loop continues instead, the members load the checkpoint again. The script may have stepped a
+        scheduler after the discarded step, which it would not have done in an undisturbed run.
         """
         if not self._saver.staged.is_set():
             with self._stalling():
                 self._saver.staged.wait()
         if self._discards and self.resumed is not None:
-            self._has_discarded = True
+            self._discarded_at = self._rank.version.step
             self._quorums.fail(Aborted("the script may have reached its end at the step of the checkpoint"))
 
     def ballot(self) -> list[int]:
