@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import mmap
 import threading
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
@@ -37,6 +38,13 @@ Such arrays, for example the states of random number generators, may differ betw
 """
 _MADV_WIPEONFORK: Final = 18
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+_spare: deque[mmap.mmap] = deque(maxlen=1)
+"""The memory of the last share that was written.
+
+Copying into new pages takes several times as long as copying into these. The kernel still takes them back as
+soon as it needs memory.
+"""
 
 
 @dataclass(slots=True)
@@ -159,18 +167,25 @@ class Share:
                 data = data[size:]
 
     def release(self) -> None:
-        """Free the staged copy, even if a traceback still refers to it. No write may be in progress."""
+        """Give up the staged copy, even if a traceback still refers to it. No write may be in progress."""
         with self._lock:
-            if self._memory is not None:
-                self._memory.madvise(mmap.MADV_DONTNEED)
-            self._memory = self._buffer = None
+            memory, self._memory, self._buffer = self._memory, None, None
+        if memory is not None:
+            with suppress(AttributeError, OSError):  # Without MADV_FREE, the memory is not kept.
+                memory.madvise(mmap.MADV_FREE)
+                _spare.append(memory)
 
 
 def _allocate(nbytes: int) -> mmap.mmap:
-    """Allocate host memory that returns to the operating system when it is freed."""
-    memory = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE)
+    """Return host memory for a share, which is that of the previous share if it has about the same size."""
+    with suppress(IndexError):
+        memory = _spare.pop()
+        if nbytes <= len(memory) <= 1.02 * nbytes:
+            return memory
+        memory.madvise(mmap.MADV_DONTNEED)
+    memory = mmap.mmap(-1, nbytes + nbytes // 100, flags=mmap.MAP_PRIVATE)  # The state may grow a little.
     with suppress(AttributeError, OSError):
-        memory.madvise(mmap.MADV_HUGEPAGE)  # With small pages, page faults take longer than the copy.
+        memory.madvise(mmap.MADV_HUGEPAGE)
         memory.madvise(_MADV_WIPEONFORK)  # A data loader's forked worker would keep the pages alive.
     return memory
 

@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 import resource
 import shutil
 import sys
@@ -316,7 +317,8 @@ def test_an_unknown_scheme_or_a_missing_extra_is_named(monkeypatch):
 
 def test_a_failed_write_frees_the_staged_copy(tmp_path):
     def resident():
-        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+        sizes = dict(re.findall(r"(\w+): +(\d+) kB", Path("/proc/self/smaps_rollup").read_text()))
+        return (int(sizes["Rss"]) - int(sizes["LazyFree"])) << 10
 
     (tmp_path / "step-000000001-a" / "rank0-writer0-0.safetensors").mkdir(parents=True)
     share = Share({"weight": torch.ones(1).expand(16 << 20)})

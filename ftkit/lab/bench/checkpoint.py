@@ -86,7 +86,7 @@ def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
     found = {}
     for kind in ("save", "resume"):
         with EtcdServer(data_dir=folder / f"etcd-{kind}") as etcd:
-            words = ("--etcd", etcd.url, "--checkpoint-dir", folder / "checkpoints", "--checkpoint-keep", 0)
+            words = ("--etcd", etcd.url, "--checkpoint-dir", folder / "checkpoints", "--checkpoint-keep", 1)
             flags = {"kind": kind, "mib": mib, **chosen(args, "groups", "period_ms", "reps")}
             with launch(_WORKER, folder, args.groups, 1, *words, **flags) as job:
                 job.wait(120 + args.reps * (mib / 20 + args.period_ms / 100))
@@ -98,6 +98,7 @@ def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
     extra = [one["extra_mib"] for one in found["save"]]
     return {
         "stall_s": slowest("stall_s"),
+        "first_stall_s": round(max(one["stall_s"][0] for one in found["save"]), 4),
         "durable_s": slowest("durable_s"),
         "extra_mib": None if None in extra else max(extra),
         "resume_s": round(max(one["resume_s"] for one in found["resume"]), 4),

@@ -34,6 +34,7 @@ from ftkit.lab.job import PATIENCE_S
 GLOBAL_BATCH = 24
 STEPS_PER_ROUND = 8
 """A round is ended after at most this many steps."""
+STEP_S = 0.03
 TERMINATE_EVERY = 5
 """After this many rounds with SIGKILL, one more round ends with SIGTERM."""
 
@@ -44,7 +45,7 @@ def _exit_with_parent() -> None:
         os._exit(1)
 
 
-def train(folder: Path, steps: int, settings: dict[str, Any]) -> None:
+def train(folder: Path, steps: int, pause_s: float, settings: dict[str, Any]) -> None:
     """Train for one epoch, and log the samples of each committed step."""
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     torch.set_num_threads(1)
@@ -67,6 +68,7 @@ def train(folder: Path, steps: int, settings: dict[str, Any]) -> None:
                     (replica(x) - x.square().mean(1, keepdim=True)).square().mean() * loader.loss_scale
                 ).backward()
                 samples += indices.tolist()
+            time.sleep(pause_s)
             optimizer.step()
             if optimizer.committed:
                 os.write(log, f"{json.dumps([manager.current_step(), samples])}\n".encode())
@@ -85,7 +87,7 @@ class Job:
         self._processes: list[Any] = []
 
     @contextmanager
-    def running(self, groups: int, *, saves: bool = True) -> Iterator[None]:
+    def running(self, groups: int, *, pause_s: float = 0.0, saves: bool = True) -> Iterator[None]:
         """Run the replicas during a block. They are killed at its end if they are still running."""
         (self._folder / "log.jsonl").write_bytes(b"")
         etcd = EtcdServer(data_dir=self._folder / "etcd")
@@ -103,7 +105,12 @@ class Job:
         self._processes = []
         try:
             for number in range(groups):
-                arguments = (self._folder, self._steps, {**settings, "replica_id": f"trainer-{number}"})
+                arguments = (
+                    self._folder,
+                    self._steps,
+                    pause_s,
+                    {**settings, "replica_id": f"trainer-{number}"},
+                )
                 self._processes.append(context.Process(target=train, args=arguments, daemon=True))
                 self._processes[-1].start()
             yield
@@ -165,14 +172,15 @@ def measure(args: Any) -> Row:
         signals += [signal.SIGKILL] + [signal.SIGTERM] * (
             number % TERMINATE_EVERY == 0 or number == args.rounds
         )
-    steps = 2 * STEPS_PER_ROUND * (len(signals) + 2)
+    steps = STEPS_PER_ROUND * (len(signals) + 6)
     job, counts = Job(folder / "killed", steps), Counter[str]()
     for how in signals:
         stored, partial = job.stored()
-        with job.running(rng.randint(1, args.groups) if how is signal.SIGKILL else args.groups):
+        groups = rng.randint(1, args.groups) if how is signal.SIGKILL else args.groups
+        with job.running(groups, pause_s=STEP_S):
             wanted = rng.randint(1, STEPS_PER_ROUND)
             job.wait(lambda: len(job.trained()) >= wanted)  # noqa: B023
-            time.sleep(rng.uniform(0, 0.02))
+            time.sleep(rng.uniform(0, STEP_S))
             job.signal(how)
             if how is signal.SIGTERM:
                 job.wait_for_exit()

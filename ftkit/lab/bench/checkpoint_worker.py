@@ -118,7 +118,8 @@ class Replica:
         watch = Stopwatch()
         steps: dict[int, tuple[float, float]] = {}
         during: list[range] = []
-        quiet = 0
+        done: list[float] = []
+        directory, quiet = Path(str(self.manager.settings.checkpoint_dir)), 0
         while len(during) < self._args.reps:
             quiet += 1
             if quiet == QUIET_STEPS and self.manager.replica_id.endswith("-0"):
@@ -127,12 +128,11 @@ class Replica:
             steps[number] = self.step()
             if new := self._details("checkpoint")[len(during) :]:
                 during.append(range(new[0]["saved"], number + 1))
+                # A folder changes for the last time when its commit removes the temporary files.
+                done.append(max(p.stat().st_mtime for p in directory.glob(f"step-{new[0]['saved']:09}-*")))
                 quiet = 0
         took = {number: end - began for number, (began, end) in steps.items()}
         usual = statistics.median(s for n, s in took.items() if not any(n in span for span in during))
-        directory = Path(str(self.manager.settings.checkpoint_dir))
-        # A folder changes for the last time when its commit removes the temporary files.
-        done = [max(p.stat().st_mtime for p in directory.glob(f"step-{s.start:09}-*")) for s in during]
         return {
             "stall_s": [max(0.0, sum(took[number] - usual for number in span)) for span in during],
             "durable_s": [end - steps[span.start][0] for span, end in zip(during, done, strict=True)],
