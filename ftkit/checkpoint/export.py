@@ -75,13 +75,11 @@ def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bo
 def choose_model(models: dict[str, Model], wanted: str | None) -> str:
     """Return the path of the model that `wanted` names, or of the only model. The path's end is enough."""
     if wanted is None:
-        # Local training also stores one replica's own copy of a model. The global weights come first.
-        keys = {
-            path: {key for key in plain_keys(list(model.weights)) if not key.endswith("num_batches_tracked")}
-            for path, model in models.items()
-        }
-        known = [keys[path] for path in models if not _is_internal(path)]
-        found = [path for path in models if not (_is_internal(path) and keys[path] in known)]
+        found = []
+        # ftkit's own parts come last, so the global weights of local training win over a replica's copy.
+        for path in sorted(models, key=lambda path: (_is_internal(path), -len(models[path].weights))):
+            if not any(_repeats(models[path], models[other], by_keys=_is_internal(path)) for other in found):
+                found.append(path)
     else:
         found = [wanted] if wanted in models else [path for path in models if path.endswith(f"/{wanted}")]
     if len(found) == 1:
@@ -90,6 +88,17 @@ def choose_model(models: dict[str, Model], wanted: str | None) -> str:
         raise CheckpointError("the checkpoint contains no state dict of a model")
     problem = "several models" if found else f"no model {wanted!r}"
     raise ConfigError(f"the checkpoint contains {problem}; choose one of {', '.join(models)} with --model")
+
+
+def _repeats(model: Model, other: Model, *, by_keys: bool) -> bool:
+    """Return whether a model is `other` or a part of it. With `by_keys`, equal keys are enough."""
+
+    def content(one: Model) -> set[object]:
+        if by_keys:  # The global weights of local training lack BatchNorm's counters.
+            return {key for key in plain_keys(list(one.weights)) if not key.endswith("num_batches_tracked")}
+        return {(rank, entry.block) for rank, entry in one.weights.values() if 0 not in entry.shape}
+
+    return content(model) <= content(other)
 
 
 def plain_keys(keys: list[str]) -> list[str]:

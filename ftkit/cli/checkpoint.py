@@ -12,8 +12,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ftkit.dashboard.text import plain, table
+from ftkit.dashboard.text import table
 from ftkit.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, ConfigError
+from ftkit.telemetry.logs import plain
 
 if TYPE_CHECKING:  # The package imports torch, which `--help` does not need.
     from ftkit.checkpoint.store import Checkpoint, CheckpointStore

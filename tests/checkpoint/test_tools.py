@@ -75,6 +75,13 @@ def test_an_option_chooses_among_several_models(store, run):
     assert_loads("out", tied_model(2))
 
 
+def test_a_model_that_the_state_contains_twice_needs_no_option(store, run):
+    model = tied_model(1)
+    save(store, {"head": model[2].state_dict(), "model0": model.state_dict(), "user": model.state_dict()}, 1)
+    assert run("export", ".", "out")[0] == 0
+    assert_loads("out", model)
+
+
 def test_an_export_skips_a_damaged_checkpoint_and_leaves_no_partial_file(store, tmp_path, run):
     for step in (1, 2):
         newest = save(store, {"model": tied_model(step).state_dict()}, step)
