@@ -28,6 +28,8 @@ _WRAPPERS: Final = ("module.", "_forward_module.")
 class Model:
     """The state dict of one model in a checkpoint, gathered from all ranks."""
 
+    is_certain: bool
+    """Whether this is known to be a module's state dict, and not just any dict of tensors."""
     weights: dict[str, tuple[int, TensorEntry]] = field(default_factory=dict)
     """For each key, the first rank that holds the tensor or a shard of it, and that rank's tensor."""
     others: set[str] = field(default_factory=set)
@@ -36,17 +38,19 @@ class Model:
 
 def find_models(manifest: Manifest) -> dict[str, Model]:
     """Return the models of a checkpoint, by their paths in the state."""
-    modules: dict[str, Model] = {}
-    dicts: dict[str, Model] = {}
+    models: dict[str, Model] = {}
     for rank, state in enumerate(manifest.ranks):
         for path, items, is_module in _state_dicts(state.tree, ""):
-            model = (modules if is_module else dicts).setdefault(path or "model", Model())
+            if _is_internal(path) and not is_module:
+                continue
+            is_certain = is_module or any(key.endswith(".weight") for key in items)
+            model = models.setdefault(path or "model", Model(is_certain))
             for key, node in items.items():
                 if _is_tensor(node):
                     model.weights.setdefault(key, (rank, state.tensors[node[1]]))
                 else:
                     model.others.add(key)
-    return modules or {path: model for path, model in dicts.items() if not _is_internal(path)}
+    return models
 
 
 def _is_internal(path: str) -> bool:
@@ -75,9 +79,10 @@ def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bo
 def choose_model(models: dict[str, Model], wanted: str | None) -> str:
     """Return the path of the model that `wanted` names, or of the only model. The path's end is enough."""
     if wanted is None:
-        found = []
+        found: list[str] = []
+        likely = [path for path, model in models.items() if model.is_certain] or models
         # ftkit's own parts come last, so the global weights of local training win over a replica's copy.
-        for path in sorted(models, key=lambda path: (_is_internal(path), -len(models[path].weights))):
+        for path in sorted(likely, key=lambda path: (_is_internal(path), -len(models[path].weights))):
             if not any(_repeats(models[path], models[other], by_keys=_is_internal(path)) for other in found):
                 found.append(path)
     else:

@@ -66,7 +66,11 @@ def test_the_plain_model_loads_the_export_of_a_wrapped_model_with_tied_weights(s
 
 
 def test_an_option_chooses_among_several_models(store, run):
-    save(store, {"user": {"student": tied_model(1).state_dict(), "teacher": tied_model(2).state_dict()}}, 1)
+    save(
+        store,
+        {"user": {"student": tied_model(1).state_dict(), "teacher": dict(tied_model(2).state_dict())}},
+        1,
+    )
     for words in ((), ("--model", "tutor")):
         code, said = run("export", ".", "out", *words)
         assert code == 2
