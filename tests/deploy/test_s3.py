@@ -52,5 +52,42 @@ def box(tmp_path_factory):
 
 def test_the_store_works_on_s3(box):
     cases = Path(__file__).with_name("s3_cases.py")
-    ran = box.run(sys.executable, "-m", "pytest", "--timeout=600", "--tb=short", "--durations=5", cases)
-    print(ran.stdout)
+    box.run(sys.executable, "-m", "pytest", "--timeout=600", "--tb=short", cases)
+
+
+SCRIPT = """
+import sys, torch, ftkit
+model = torch.nn.Linear(2048, 2048)
+inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+manager = ftkit.Manager(state={"model": model, "optimizer": inner})
+replica, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, inner)
+while manager.current_step() < int(sys.argv[1]):
+    optimizer.zero_grad()
+    replica(torch.ones(2048)).square().mean().backward()
+    optimizer.step()
+"""
+
+
+def test_an_unchanged_script_resumes_from_s3(box):
+    """The script never closes its manager, so the final checkpoint is written while Python exits."""
+    (box.folder / "train.py").write_text(SCRIPT)
+    make = "import s3fs; s3fs.S3FileSystem().mkdir('jobs')"
+    box.wait_until(lambda: not box.run(sys.executable, "-c", make, check=False).returncode, "the bucket")
+    ftkit = (sys.executable, "-m", "ftkit.cli.main")
+    flags = ("--checkpoint-dir", "s3://jobs/run", "--checkpoint-every", 2, "--max-restarts", 0)
+    for groups, steps in ((2, 5), (1, 7)):
+        ran = box.run(
+            *ftkit,
+            "launch",
+            "--groups",
+            groups,
+            *flags,
+            "--",
+            "train.py",
+            steps,
+            env={"TMPDIR": str(box.folder)},
+        )
+        assert SECRET not in ran.stdout + ran.stderr
+    assert "resumed at step 5" in ran.stdout + ran.stderr
+    verified = json.loads(box.run(*ftkit, "checkpoint", "verify", "s3://jobs/run", "--json").stdout)
+    assert verified["checkpoints"][0]["step"] == 7
