@@ -7,6 +7,7 @@ depend on a particular framework.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
@@ -27,6 +28,8 @@ from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.sharding import unsharded
 from ftkit.frameworks.streamed import iterate_whole
 from ftkit.manager import Manager, engine_of
+
+logger = logging.getLogger(__name__)
 
 
 def refuse_ranks(manager: Manager) -> None:
@@ -107,6 +110,10 @@ class Prepared:
         The script calls `scheduler.step()` even after a failed step. Restoring this state undoes that call.
         """
         self._epoch = 0
+        self._limit = 0
+        """The argument of the script's latest call of `epochs`, or 0 before the first call has joined."""
+        self._finished = 0
+        """The `_limit` of a script that has finished and written the state that was loaded, or 0."""
         self._places: list[Any] = []
         """The data positions from a loaded checkpoint, one for each loader.
 
@@ -137,10 +144,18 @@ class Prepared:
         engine_of(self.manager).state.before_save.append(self._take_back)
 
     def _save_epoch(self) -> dict[str, Any]:
-        return {"epoch": self._epoch}
+        ends = [loader.has_ended_epoch for loader in self._loaders if loader.is_in_epoch]
+        finished = self._limit if engine_of(self.manager).has_finished else 0
+        return {
+            "epoch": self._epoch,
+            "has_ended": bool(ends) and all(ends),
+            "finished": max(finished, self._finished),
+        }
 
     def _load_epoch(self, state: Any) -> None:
-        self._epoch = int(state["epoch"])
+        # A replica that is within `epochs` counts the end of the epoch itself.
+        self._epoch = int(state["epoch"]) + (state["has_ended"] and not self._limit)
+        self._finished = int(state["finished"])
         self._failed.clear()
         self._round.note_heal()
 
@@ -211,7 +226,16 @@ class Prepared:
             self.manager.__enter__().join()
         except Overtaken:  # the peers are in a later loop of the script
             return
-        while self._epoch < number:
+        self._limit = number
+        if number > self._finished:
+            self._finished = 0
+        elif self._epoch < number:
+            logger.warning(
+                "the script has finished before, after it left this loop early. To train on from that "
+                "checkpoint, pass a number above %d to epochs()",
+                self._finished,
+            )
+        while self._epoch < number and not self._finished:
             yield self._epoch
             self._epoch += 1
             for loader in self._loaders:
@@ -220,6 +244,8 @@ class Prepared:
                 self.manager.join()
         # If the checkpoint writer has died since the last step, this elects another one.
         self.manager.average_metrics({"ended": 1.0}, by_all_ranks=True)
+        # The rest of the script may fail or change the model. A job that resumes runs that part again.
+        engine_of(self.manager).save_final_checkpoint()
 
     def is_training(self) -> bool:
         """Return whether the script is training: gradients are enabled and a model is in training mode."""
@@ -307,6 +333,11 @@ class PreparedLoader(LoaderProxy):
     def begin_epoch(self) -> None:
         """Record that the script has begun another epoch."""
         self._is_new_epoch = True
+
+    @property
+    def is_in_epoch(self) -> bool:
+        """Whether the script has trained on this loader in its current epoch."""
+        return not self._is_new_epoch
 
     @property
     def has_ended_epoch(self) -> bool:

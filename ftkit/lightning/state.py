@@ -97,7 +97,8 @@ class SharedState:
         strategy, trainer = self._strategy, self._trainer
         module, loop = strategy.lightning_module, trainer.fit_loop
         place = save_place(trainer)
-        progress.end_epoch(place["loops"])
+        if self._in_loop:
+            progress.end_epoch(place["loops"])
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         return {
             "model": module.state_dict(),
@@ -142,6 +143,10 @@ class SharedState:
             self._repeat_epoch_start()
             self._load_again()
             loop._restart_stage = "restarted_mid_epoch"  # Lightning then skips the epoch's start hooks
+
+    def leave_loop(self) -> None:
+        """Record that Lightning's epoch loop has ended. The final checkpoint is not within an epoch."""
+        self._received, self._in_loop = None, False
 
     def follow(self) -> None:
         """Move Lightning's loop counters to the epoch and batch that the other replicas have reached.

@@ -16,6 +16,7 @@ from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import place_of, place_to_save, planned_place, refuse_ranks
 from ftkit.frameworks.rounds import Round
+from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import past
 from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
 from ftkit.lightning.collectives import Collectives
@@ -60,6 +61,7 @@ class ReplicaStrategy(Steps, Collectives):
         self._splits_data: bool | None = None
         """The Trainer's `use_distributed_sampler`."""
         self.manager: Manager | None = None
+        self._num_fits = 0
         self.joined = False
         """Whether this replica has begun a step of the running fit."""
         self._replica: Replica | None = None
@@ -134,7 +136,8 @@ class ReplicaStrategy(Steps, Collectives):
         super().setup_environment()
 
     def _create_manager(self) -> None:
-        trainer, given = self._trainer, self._options.manager
+        self._num_fits += 1
+        trainer, given = self._trainer, settings_of_training(self._options.manager, self._num_fits)
         before = None if self.manager is None else self.manager.state_dict()
         self.joined, self._shared = False, SharedState(self)
         self._reset_steps()
@@ -232,6 +235,8 @@ class ReplicaStrategy(Steps, Collectives):
             self.manager.join()
             self._unreadable.settle(recovered=self._shared.was_healed and self._trainer.global_step > 0)
             self._shared.enter_epoch()
+            if self._trainer.fit_loop.done:  # the checkpoint is the final one, so no step will set the rank
+                self._update_rank()
 
     def _follow(self) -> None:
         """Bring this replica up to date before a training batch.
@@ -249,6 +254,7 @@ class ReplicaStrategy(Steps, Collectives):
         The script may load the best checkpoint right after the fit, so the file must be complete.
         """
         super().on_train_end()
+        self._shared.leave_loop()
         if self._reachable is not None:
             self._reachable.average_metrics({"written": 1.0})
             self._update_rank()  # the writer may have died since the last step
@@ -258,6 +264,8 @@ class ReplicaStrategy(Steps, Collectives):
         """Leave the job, and undo the changes to the model and the Trainer."""
         module = self.lightning_module
         trainer = getattr(module, "_trainer", None)
+        if self.manager is not None:  # first, because the final checkpoint must hold the model as it trained
+            self.manager.shutdown()
         replica, self._replica = self._replica, None
         if replica is not None:
             replica.remove()
@@ -266,8 +274,6 @@ class ReplicaStrategy(Steps, Collectives):
         if self._metrics is not None:
             self._metrics.end()
             self._metrics = None
-        if self.manager is not None:
-            self.manager.shutdown()
         if trainer is not None and vars(trainer._checkpoint_connector).pop(
             "_restore_modules_and_callbacks", None
         ):

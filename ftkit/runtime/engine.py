@@ -104,6 +104,8 @@ class Engine:
         self._num_buckets = 0
         self._warned_of_clipping = False
         self.joined = self.closed = False
+        self.has_finished = False
+        """Whether the engine is closed or closing because the script has reached the end of its training."""
         self.trainer = threading.current_thread()
         """The thread that has joined the job."""
         self._chooses_group = pg is None
@@ -295,6 +297,12 @@ class Engine:
                 return self.checkpoints.save(Reason.REQUESTED)
         self.checkpoints.schedule.requested = True
         return False
+
+    def save_final_checkpoint(self) -> None:
+        """Write the final checkpoint now instead of at shutdown. Do nothing without `checkpoint_dir`."""
+        if self.checkpoints is not None and not (self.closed or self.step.started):
+            self.finish_step()
+            self.checkpoints.save(Reason.FINAL)
 
     def start_timer(self) -> None:
         """Start measuring the step times of the calling thread, which must be the training thread."""
@@ -696,7 +704,7 @@ class Engine:
         )
         tells = tells or (self.committed and self.step.rank.outlasts_writer)
         finished = ended and tells and not self.is_left_out()
-        self.closed = True
+        self.closed, self.has_finished = True, ended
         try:
             self.finish_step(sys.exc_info()[1])  # The script's own update may have failed.
             if self.joined and self.mailbox.fatal is None and not self.mailbox.gone:

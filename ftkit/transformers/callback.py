@@ -20,6 +20,7 @@ from transformers.trainer_utils import TrainOutput
 from ftkit.accelerate.options import check_accelerator, with_timeout
 from ftkit.errors import ConfigError
 from ftkit.frameworks.prepared import refuse_ranks
+from ftkit.frameworks.trainings import settings_of_training
 from ftkit.manager import Manager
 from ftkit.transformers.arguments import check_training_arguments
 from ftkit.transformers.run import WRAPPED, Run
@@ -50,6 +51,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         """The manager of this replica, which is created when `train()` is called."""
         self._settings = settings
         self._run: Run | None = None
+        self._num_trainings = 0
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Check the arguments, and wrap the Trainer's methods."""
@@ -88,8 +90,9 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     def _train(
         self, trainer: Any, train: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        settings = with_timeout(self._settings, timedelta(seconds=trainer.args.ddp_timeout))
-        self.manager = Manager(**settings)
+        self._num_trainings += 1
+        settings = settings_of_training(self._settings, self._num_trainings)
+        self.manager = Manager(**with_timeout(settings, timedelta(seconds=trainer.args.ddp_timeout)))
         with self.manager as manager:  # the manager suppresses the error if its peers are past this call
             refuse_ranks(manager)
             check_accelerator(trainer.accelerator)

@@ -23,10 +23,13 @@ from ftkit.manager import Manager, engine_of
 from ftkit.transformers import checkpoints
 from ftkit.transformers.collectives import routed
 from ftkit.transformers.generation_size import divide_generation_batch
+from ftkit.transformers.limits import Limits
 from ftkit.transformers.loader import EpochLoader
 from ftkit.transformers.state import TrainerParts
 
 logger = logging.getLogger(__name__)
+
+_TRAINER_LOG = logging.getLogger("transformers.trainer")
 
 Method = Callable[..., Any]
 
@@ -43,6 +46,7 @@ class Run:
     _loader: EpochLoader
     _replica: Replica
     _parts: TrainerParts
+    _limits: Limits
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
         self._manager, self._engine, self._trainer = manager, engine_of(manager), trainer
@@ -53,6 +57,8 @@ class Run:
         """The step number and the data position from the checkpoint that is being resumed, or None."""
         self._resumes_data = not trainer.args.ignore_data_skip
         self._has_loader = self._has_begun = self._has_warned = False
+        self._was_complete: bool | None = None
+        """Whether the state that this replica started from needs no further step. None before joining."""
         self._epoch: int | None = None
         """The epoch of the Trainer's loop, or None before the first step of that loop."""
         self._repeated_inputs: Any = None
@@ -68,6 +74,7 @@ class Run:
         args = self._trainer.args
         divide_generation_batch(args, self._manager.planned_replicas())
         args.ignore_data_skip = True  # the loader continues by itself
+        _TRAINER_LOG.addFilter(self._is_relevant)
         try:
             with routed(self._trainer, self._processes):
                 for folder in checkpoints.candidates(resume, args.output_dir):
@@ -82,6 +89,11 @@ class Run:
                 return train(None)
         finally:
             args.ignore_data_skip = not self._resumes_data
+            _TRAINER_LOG.removeFilter(self._is_relevant)
+
+    def _is_relevant(self, record: logging.LogRecord) -> bool:
+        """Return False for the Trainer's warning about an empty dataset, if no step was left to run."""
+        return not (self._was_complete and "not to be a single sample" in str(record.msg))
 
     def get_train_dataloader(self, method: Method) -> Any:
         """Return the training loader.
@@ -113,7 +125,8 @@ class Run:
         self._has_begun = True
         optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
         self._replica = replicate(manager, trainer.model, **ddp_options(trainer.accelerator))
-        self._parts = TrainerParts(trainer, optimizer)
+        self._limits = Limits(manager, trainer)
+        self._parts = TrainerParts(trainer, optimizer, self._limits)
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
         if trainer.state.global_step:
             self._failure.clear()
@@ -131,7 +144,16 @@ class Run:
         """Begin a training step and read its batches.
 
         The Trainer's `method` also counts the tokens in the batches. That count is summed over the replicas.
+        There are no batches if the job has resumed at the end of its training.
         """
+        if self._was_complete is None:
+            self._manager.join()
+            self._was_complete = self._limits.are_reached
+        if self._was_complete:
+            logger.warning("training has already finished at step %d", self._trainer.state.global_step)
+            self._trainer.control.should_training_stop = True
+            self._choose_writer()
+            return [], None
         self._failure.check(self._manager.start_step())
         self._processes.distribute(True)
         self._loader.begin_step()
@@ -229,9 +251,11 @@ class Run:
     def end_epoch(self, control: Any) -> None:
         """Skip the logging, evaluation and saving at the end of an outdated epoch.
 
-        An epoch is outdated if the other replicas are already in a later one.
+        An epoch is outdated if the other replicas are already in a later one, or have finished it before a
+        restart.
         """
-        if self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop:
+        is_outdated = self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop
+        if is_outdated or self._was_complete:
             control.should_log = control.should_evaluate = control.should_save = False
 
     # -- between steps -----------------------------------------------------------------------------------
@@ -281,6 +305,7 @@ class Run:
     def end_training(self) -> None:
         """Decide together with the other replicas which one saves the final model."""
         self._average({"ended": 1.0})
+        self._limits.finish()
 
     def _average(self, numbers: dict[str, float]) -> dict[str, float]:
         """Average numbers over the replicas. Call this only between steps.

@@ -22,6 +22,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
 from ftkit.runtime.state import can_be_sent
+from ftkit.transformers.limits import Limits
 
 _LOCAL_FIELDS = (
     "is_local_process_zero",
@@ -65,8 +66,8 @@ class TrainerParts:
     after a failed step.
     """
 
-    def __init__(self, trainer: Any, optimizer: Optimizer) -> None:
-        self._trainer, self._optimizer = trainer, optimizer
+    def __init__(self, trainer: Any, optimizer: Optimizer, limits: Limits) -> None:
+        self._trainer, self._optimizer, self._limits = trainer, optimizer, limits
         self._initial = self._numbers()
         self._before_step = self._initial
         self._scores_before_step: dict[str, Any] = {}
@@ -85,6 +86,7 @@ class TrainerParts:
             "scheduler": trainer.lr_scheduler.state_dict(),
             "scaler": {} if scaler is None else scaler.state_dict(),
             "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
+            "limits": self._limits.state_dict(),
             "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
             "objects": self._object_states(),
             "tensors": {
@@ -109,6 +111,7 @@ class TrainerParts:
         if state["scaler"]:
             trainer.accelerator.scaler.load_state_dict(state["scaler"])
         vars(trainer.state).update(state["trainer"])
+        self._limits.load_state_dict(state["limits"])
         for name, callback in self._exportable():
             vars(callback).update(state["callbacks"].get(name, {}))
         for name, saved in state["tensors"].items():
