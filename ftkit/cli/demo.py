@@ -2,9 +2,10 @@
 
 The demo starts an etcd and three replica groups that train a small language model on real text. During
 training, one group is killed and restarted, and one is suspended (as if its machine had frozen) and later
-resumed. The final report shows how long each fault delayed the other groups, phase by phase, whether all
-replicas have bit-identical states, and whether each sample was used exactly once. A chart shows steps per
-second and the loss, with the faults marked.
+resumed. At the end, all groups are killed and etcd is emptied, and the job resumes from a checkpoint. The
+final report shows how long each fault delayed training, phase by phase, whether all replicas have
+bit-identical states, and whether each sample was used exactly once. A chart shows steps per second and the
+loss, with the faults marked.
 
 With --local, the groups train independently, as they would over a slow network, and average their updates
 every ten steps (DiLoCo). One group is killed while they are averaging. The report shows that the other groups
@@ -14,6 +15,7 @@ lose no step, and compares the held-out loss with that of plain data parallel tr
 from __future__ import annotations
 
 import argparse
+import shutil
 import signal
 import sys
 import tempfile
@@ -45,6 +47,7 @@ exit code: 0 if all checks passed, 1 otherwise.
 """
 
 _BATCH = 8
+_CHECKPOINTS = "demo-checkpoints"
 _STEP_S = 0.08
 """The seconds per training step, chosen so that three groups on two cores leave CPU time for a restart."""
 
@@ -58,7 +61,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     least = "train at least this long (default: 30 s; startup and restarts take extra time)"
     add("--seconds", type=argument(read_duration), default=30.0, metavar="S", help=least)
     add("--seed", type=int, default=0, help="seed for the fault times, targets and the model (default: 0)")
-    add("--no-kill", action="store_true", help="skip the SIGKILL")
+    add("--no-kill", action="store_true", help="skip the SIGKILL to one group, and the one to all groups")
     add("--no-freeze", action="store_true", help="skip the SIGSTOP")
     add("--out", type=Path, metavar="DIR", help="folder for the chart and logs (default: a temporary folder)")
     script = "the train_lm.py to run (default: the bundled script)"
@@ -81,6 +84,7 @@ def run(args: argparse.Namespace) -> int:
     # Remove the files of an earlier demo.
     for old in (*folder.glob("journal/*.jsonl"), *folder.glob("logs/*.log")):
         old.unlink()
+    shutil.rmtree(folder / _CHECKPOINTS, ignore_errors=True)
     setup = _setup(args, args.script or find_script(), folder)
     # With --json, standard output is reserved for the JSON object.
     display = open_display(sys.stderr if args.json else sys.stdout, begun)
@@ -96,7 +100,7 @@ def run(args: argparse.Namespace) -> int:
         local=args.local,
     )
     try:
-        job.play(faults, args.seconds)
+        job.play(faults, args.seconds, kills_all=not args.no_kill)
         beside: list[tuple[int, float]] = []
         if args.local and not job.trouble:
             text = "for comparison, running as many steps of plain data parallel training without faults"
@@ -124,6 +128,7 @@ def _setup(args: argparse.Namespace, script: Path, folder: Path) -> Setup:
         min_replicas=max(1, args.groups - 1),
         max_restarts=3,
         takes_orders=args.local,
+        settings={"checkpoint_dir": str(folder / _CHECKPOINTS), "checkpoint_interval": 2},
         script=(
             *(script, "--steps", 1_000_000, "--batch-size", _BATCH, *_model(args)),
             *("--step-time", _STEP_S, "--hash-every", 10, "--log-samples", "--log-jsonl", folder / "journal"),

@@ -48,10 +48,14 @@ class Life:
     def checkpoint(self) -> Version | None:
         """The state version (quorum id and step) of the checkpoint that this process loaded, or None.
 
-        The version normally comes from the `start` line of the journal. If that line has no version, the
-        checkpoint is assumed to be from the step before the first commit of this process. That assumption is
-        not made if the process received its state from other replicas.
+        For a checkpoint in `checkpoint_dir`, the step comes from the event `resumed`. Otherwise the version
+        normally comes from the `start` line of the journal. If that line has no version, the checkpoint is
+        assumed to be from the step before the first commit of this process. That assumption is not made if
+        the process received its state from other replicas.
         """
+        resumed = next((line for line in self.lines if line.kind == "resumed"), None)
+        if resumed is not None and self.commits:
+            return Version(self.commits[0].epoch - 1, resumed.step)
         if self.lines[0].version:
             return self.lines[0].state if self.lines[0].state.step > 0 else None
         advances = (line for line in self.lines if line.committed or line.kind in ("healed", "settled"))
@@ -142,6 +146,10 @@ class History:
         """
         for life in self._of.get((replica, 0), ()):
             yield from (line for line in life.lines if line.type in types)
+
+    def events(self, kind: str) -> list[Line]:
+        """Return the events of one kind that rank 0 of any replica group has logged."""
+        return [line for name in self.replicas for line in self.lines(name, "event") if line.kind == kind]
 
     def commits(self, replica: str) -> list[Line]:
         """Return one log line for each step that a replica group committed, in order.

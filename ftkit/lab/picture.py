@@ -67,14 +67,15 @@ def paces(times: Sequence[float], num: int) -> list[float]:
     return [made * num / (times[-1] - times[0]) for made in steps]
 
 
-def presence(steps: Sequence[Line], replica: str) -> list[tuple[float, float]]:
+def presence(steps: Sequence[Line], replica: str, resumes: Sequence[float] = ()) -> list[tuple[float, float]]:
     """Return the (start, end) periods during which a replica was contributing to training.
 
-    The chart draws each period as a bar. A gap between two bars shows when the replica was absent.
+    The chart draws each period as a bar. A gap between two bars shows when the replica was absent. `resumes`
+    holds the times at which the job resumed from a checkpoint. All replicas were absent before those times.
     """
     spans: list[tuple[float, float]] = []
     for before, after in itertools.pairwise(steps):
-        if replica in after.members:
+        if replica in after.members and not any(before.monotonic < at < after.monotonic for at in resumes):
             begun = spans.pop()[0] if spans and spans[-1][1] == before.monotonic else before.monotonic
             spans.append((begun, after.monotonic))
     return spans
@@ -134,13 +135,14 @@ def as_svg(
         *_pace([line.monotonic for line in steps], max(1, round(seconds / COLUMN_S)), colours.pace, history),
         *_loss(history, beside, x, colours),
     ]
+    resumes = [event.monotonic for event in history.events("resumed")]
     for lane, replica in enumerate(history.replicas):
         y = FLOOR + LANE * (lane + 0.5)
         parts.append(f'<text x="0" y="{y + 12}">{escape(replica)}</text>')
         parts += [
             f'<rect x="{x(since)}" y="{y}" width="{x(until) - x(since):.1f}" height="{LANE - 8}" rx="3" '
             f'fill="{colours.replica}"/>'
-            for since, until in presence(steps, replica)
+            for since, until in presence(steps, replica, resumes)
         ]
     for number, mark in enumerate(marks):
         lane = history.replicas.index(mark.victim) + 1 if mark.victim in history.replicas else 0

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from ftkit.lab.history import read
+from ftkit.lab.oracle.judge import judge
 from tests.cli.conftest import Running, alive, eventually
 
 pytestmark = pytest.mark.usefixtures("fork_server")
@@ -61,7 +63,7 @@ def test_the_demo_kills_and_freezes_groups_and_all_its_checks_pass(demo: Demo, t
     assert report["ok"]
     assert report["seconds"] >= 4
     assert all(c["ok"] for c in report["checks"])
-    assert len(report["checks"]) == 5
+    assert len(report["checks"]) == 6
 
     kill, stop = report["recoveries"]
     assert (kill["fault"]["kind"], stop["fault"]["kind"]) == ("SIGKILL", "SIGSTOP")
@@ -71,6 +73,11 @@ def test_the_demo_kills_and_freezes_groups_and_all_its_checks_pass(demo: Demo, t
         assert set(recovery["pause_ms"]) == set(recovery["survivors"])
         assert recovery["back"]["healed_bytes"] > 1_000_000
     assert stop["fault"]["thawed_at"] > stop["fault"]["at"]
+
+    resume = report["resume"]
+    assert 0 < resume["checkpoint_step"] == resume["first_step"] - 1 <= resume["last_step"]
+    assert 0 < resume["loaded_ms"] < resume["first_commit_ms"]
+    assert judge(read(out / "journal")).ok
 
     assert "frozen" in (out / "pace-dark.svg").read_text()
     assert json.loads((out / "report.json").read_text()) == report
@@ -130,5 +137,6 @@ def test_local_training_survives_a_kill_and_is_compared_with_data_parallel(
     report = json.loads(run.out[0])
     assert code == 0, f"{report['trouble']}\n{report['checks']}\n{run.text}"
     assert [r["fault"]["kind"] for r in report["recoveries"]] == ["SIGKILL"]
+    assert report["resume"]["checkpoint_step"] > 0
     assert "no step of a survivor is undone" in [check["name"] for check in report["checks"]]
     assert abs(report["held_out"][-1][0] - report["data_parallel"][-1][0]) <= 50

@@ -49,6 +49,8 @@ class Narrator:
             return f"{line.replica} {word} pid {line.pid} and joins"
         if line.type == "event" and line.kind == "healed":
             return f"{line.replica} received {line.bytes / 1e6:.1f} MB of live state in {line.seconds:.2f} s"
+        if line.type == "event" and line.kind == "resumed":
+            return f"{line.replica} loaded the checkpoint of step {line.step} in {line.seconds:.2f} s"
         if line.type == "step" and line.committed and line.epoch > self._quorum:
             self._quorum = line.epoch
             return f"quorum {line.epoch} commits step {line.step}: {', '.join(line.members)}"
@@ -69,7 +71,8 @@ def state_of(history: History, replica: str) -> str:
     done = next((fault.kind for fault in reversed(history.faults) if fault.pid == life.pid), "")
     if done in ("SIGKILL", "SIGSTOP"):
         return "frozen" if done == "SIGSTOP" else "killed, restarting"
-    last = next((line for line in reversed(life.lines) if line.type in ("step", "event")), None)
+    lines = (line for line in reversed(life.lines) if line.kind != "checkpoint")  # It does not stop training.
+    last = next((line for line in lines if line.type in ("step", "event")), None)
     if last is None:
         return "joining"
     return "regrouping" if last.type == "event" and last.kind != "commit" else "training"

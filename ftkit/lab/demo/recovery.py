@@ -97,6 +97,39 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.pause_ms.values(), default=None)
 
 
+class Resume(msgspec.Struct, frozen=True, kw_only=True):
+    """How the job resumed from a checkpoint after all replica groups were killed.
+
+    Times are in milliseconds since the kill. None means that the event was not observed.
+    """
+
+    at: float
+    last_step: int
+    """The last step that was committed before the kill."""
+    checkpoint_step: int | None
+    loaded_ms: float | None
+    """When the first restarted group had loaded the checkpoint."""
+    first_step: int | None
+    """The first step that was committed after the kill."""
+    first_commit_ms: float | None
+
+
+def measure_resume(history: History, at: float) -> Resume:
+    """Measure from the logs how the job resumed after all groups were killed at the time `at`."""
+    earlier = [line.step for life in history.lives if life.since < at for line in life.commits]
+    later = [line for life in history.lives if life.since > at for line in life.commits]
+    loaded = min(history.events("resumed"), key=lambda line: line.monotonic, default=None)
+    first = min(later, key=lambda line: line.monotonic, default=None)
+    return Resume(
+        at=at,
+        last_step=max(earlier, default=0),
+        checkpoint_step=None if loaded is None else loaded.step,
+        loaded_ms=_ms(at, None if loaded is None else loaded.monotonic),
+        first_step=None if first is None else first.step,
+        first_commit_ms=_ms(at, None if first is None else first.monotonic),
+    )
+
+
 def incidents(history: History) -> list[Incident]:
     """Return the faults that were injected into trainers, according to the fault journal."""
     found: list[Incident] = []

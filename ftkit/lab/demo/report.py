@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Sequence
 from statistics import median
 
 import msgspec
 
-from ftkit.lab.demo.recovery import Recovery, incidents, measure
+from ftkit.lab.demo.recovery import Recovery, Resume, incidents, measure, measure_resume
+from ftkit.lab.demo.show import ShownJob
 from ftkit.lab.history import History
-from ftkit.lab.job import LocalJob
 from ftkit.lab.oracle.local import all_is_sent_once, no_step_undone
 from ftkit.lab.oracle.outcome import Outcome
 from ftkit.lab.oracle.protocol import one_state_per_version, steps_rise_by_one
@@ -49,6 +50,20 @@ def recovered(recoveries: Sequence[Recovery]) -> Claim:
     return Claim(name=name, ok=True, detail=f"longest pause of a survivor: {told}" if told else "no fault")
 
 
+def resumed(resume: Resume) -> Claim:
+    """Check that the job continued right after the step of a checkpoint when all groups were killed."""
+    name, saved, first = (
+        "the job survives the loss of all replicas",
+        resume.checkpoint_step,
+        resume.first_step,
+    )
+    if saved is None or first is None:
+        why = "no checkpoint was loaded" if saved is None else "no step was committed after the restart"
+        return Claim(name=name, ok=False, detail=why)
+    detail = f"killed after step {resume.last_step}, checkpoint of step {saved}, continued with step {first}"
+    return Claim(name=name, ok=first == saved + 1, detail=detail)
+
+
 def learned(losses: Sequence[float]) -> Claim:
     """Check that the loss of the last steps is well below the loss of the first steps."""
     name = "the model learns"
@@ -71,6 +86,8 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
     usual_step_ms: float | None
     """The median time between two commits in the absence of faults."""
     recoveries: tuple[Recovery, ...]
+    resume: Resume | None = None
+    """How the job resumed after all groups were killed, or None if they were not."""
     checks: tuple[Claim, ...]
     held_out: tuple[tuple[int, float], ...]
     """The (step, loss) pairs measured on held-out text."""
@@ -106,15 +123,18 @@ def usual_step_s(history: History) -> float | None:
 
 
 def make_report(
-    job: LocalJob, *, seed: int, seconds: float, beside: Sequence[tuple[int, float]] = ()
+    job: ShownJob, *, seed: int, seconds: float, beside: Sequence[tuple[int, float]] = ()
 ) -> DemoReport:
     """Measure the cost of each fault, check the claims, write the charts, and return the report."""
     history, picture = job.history, job.setup.folder / "pace-light.svg"
-    recoveries = [measure(history, incident) for incident in incidents(history)]
+    resume = None if job.all_killed_at is None else measure_resume(history, job.all_killed_at)
+    until = math.inf if resume is None else resume.at
+    recoveries = [measure(history, incident) for incident in incidents(history) if incident.at < until]
     claims = (
         recovered(recoveries),
+        *(() if resume is None else (resumed(resume),)),
         proven("all replicas hold the same bits", one_state_per_version(history, tellers=len(job.names))),
-        proven("no committed step is lost", steps_rise_by_one(history)),
+        proven("no committed step is lost while a replica lives", steps_rise_by_one(history)),
         *(
             (
                 proven("no step of a survivor is undone", no_step_undone(history)),
@@ -127,6 +147,8 @@ def make_report(
     )
     usual, lineage = usual_step_s(history), history.lineage()
     marks = [mark(recovery) for recovery in recoveries]
+    if resume is not None:
+        marks.append(Mark(resume.at, job.names[-1], "all killed; they resume from a checkpoint"))
     for path, colours in ((picture, LIGHT), (picture.with_name("pace-dark.svg"), DARK)):
         path.write_text(as_svg(history, marks, colours, beside), encoding="utf-8")
     return DemoReport(
@@ -138,6 +160,7 @@ def make_report(
         steps=lineage[-1].step if lineage else 0,
         usual_step_ms=None if usual is None else round(1000 * usual, 1),
         recoveries=tuple(recoveries),
+        resume=resume,
         checks=claims,
         held_out=tuple((num_steps(line), round(line.loss, 4)) for line in evals(history)),
         data_parallel=tuple((step, round(loss, 4)) for step, loss in beside),
@@ -162,6 +185,8 @@ def as_text(report: DemoReport) -> str:
         lines[0] += f", {report.usual_step_ms:.0f} ms per step without faults"
     for recovery in report.recoveries:
         lines += ["", *_recovery(recovery)]
+    if report.resume is not None:
+        lines += ["", *_resume(report.resume)]
     lines.append("")
     lines += [f"{'ok  ' if c.ok else 'FAIL'}  {c.name}: {c.detail}" for c in report.checks]
     if report.trouble:
@@ -200,6 +225,15 @@ def _recovery(r: Recovery) -> list[str]:
         ("it has committed a step", r.back.first_commit_ms),
     ]
     return [*lines, *_rows(rows), f"    {_pauses(r.back.pause_ms)} pause of the survivors while it joined"]
+
+
+def _resume(r: Resume) -> list[str]:
+    head = f"SIGKILL: all groups were killed after step {r.last_step}, and etcd was emptied; ms since then:"
+    rows = [
+        (f"a restarted group has loaded the checkpoint of step {r.checkpoint_step}", r.loaded_ms),
+        (f"step {r.first_step} is committed", r.first_commit_ms),
+    ]
+    return [head, *_rows(rows)]
 
 
 def _rows(rows: list[tuple[str, float | None]]) -> list[str]:

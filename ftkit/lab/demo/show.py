@@ -1,4 +1,7 @@
-"""Run the demo: replica groups train, one is killed, another is frozen and resumed, and both rejoin."""
+"""Run the demo: replica groups train, one is killed, another is frozen and resumed, and both rejoin.
+
+At the end, all groups are killed and etcd is emptied. The job then resumes from a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +55,8 @@ class ShownJob(LocalJob):
         super().__init__(setup)
         self._display = display
         self._narrator = Narrator()
+        self.all_killed_at: float | None = None
+        """When all groups were killed together, or None if that has not happened."""
         self._apart_at = 0.0
         """The last time at which the job was seen still starting up or recovering.
 
@@ -72,16 +77,41 @@ class ShownJob(LocalJob):
 
     def ready_for(self, fault: Fault) -> bool:
         """Return True if all groups have trained together for at least `CALM_S` seconds."""
+        return self._is_calm()
+
+    def _is_calm(self) -> bool:
         return time.monotonic() - self._apart_at >= CALM_S
 
-    def play(self, faults: list[Fault], seconds: float) -> None:
-        """Start the job, inject the faults, and stop the job after at least `seconds` seconds."""
+    def kill_everything(self) -> None:
+        """Kill all groups with their keepers, empty etcd, and wait until the restarted groups train."""
+        if not self.wait(lambda: bool(self.history.events("checkpoint")), PATIENCE_S):
+            self.trouble = self.trouble or f"no checkpoint was written within {PATIENCE_S:g} s"
+            return
+        self.all_killed_at = time.monotonic()
+        self._display.note("killing all groups and deleting etcd's data", self.all_killed_at)
+        for victim in [self.victim(name) for name in self.names]:
+            victim.strike("lose-machine")
+        restart = self.etcd.strike("etcd-wipe", 0.0)
+        assert restart is not None, "an outage lasts until the servers are started"
+        restart()
+        self.look()
+        self.gather(PATIENCE_S)
+
+    def play(self, faults: list[Fault], seconds: float, *, kills_all: bool = False) -> None:
+        """Start the job, inject the faults, and stop the job after at least `seconds` seconds.
+
+        With `kills_all`, the last fault is the loss of all groups.
+        """
         with self:
             self.start()
             self.gather(PATIENCE_S)
             begun = time.monotonic()
+            late = begun + 0.7 * seconds
             run_faults(self, faults, patience_s=PATIENCE_S)
             self.gather(PATIENCE_S)
+            if kills_all and not self.trouble:
+                self.wait(lambda: self._is_calm() and time.monotonic() >= late, PATIENCE_S + seconds)
+                self.kill_everything()
             until = max(begun + seconds, time.monotonic() + 0.1 * seconds)
             self.wait(lambda: time.monotonic() >= until, 2 * seconds)
             self._display.note(self.trouble or "demo finished: asking all groups to leave", time.monotonic())

@@ -106,13 +106,13 @@ def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
 def steps_rise_by_one(history: History) -> Outcome:
     """Check that no step number is skipped, either within a process or in the job as a whole.
 
-    A process may jump to another step number only when it receives the training state from a peer.
+    A process may jump to another step number only when it receives the state from a peer or a checkpoint.
     """
     check = Check("committed steps rise by one")
     for life in history.lives:
         at: int | None = None
         for line in life.lines:
-            if line.kind in ("healed", "settled"):
+            if line.kind in ("healed", "settled", "resumed"):
                 # In local training, the step of an event counts votes, and not every vote is a round.
                 at = None if history.trains_locally else line.step
             elif line.committed:
