@@ -466,13 +466,13 @@ class Member:
         last, seen = self.last_quorum, self.seen.quorum
         if last is None or self._yields or self._is_past or (seen is not None and seen.id > last.id):
             return False
-        last = msgspec.structs.replace(last, after=0)  # its readers may know a different predecessor
+        last = msgspec.structs.replace(last, after=0, restored=True)  # readers may know another predecessor
         if seen is not None and seen.id == last.id:
             if seen.seats == last.seats:
                 return False
             # Joining replicas were faster, and their quorum has the same id as ours. Continue with a higher
             # id.
-            last = msgspec.structs.replace(last, id=last.id + 1, restored=True)
+            last = msgspec.structs.replace(last, id=last.id + 1)
         self._emit("restore", ev.PutQuorum(last, self.seen.quorum_revision))
         return True
 

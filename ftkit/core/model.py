@@ -75,9 +75,10 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     reason: str = ""
     restored: bool = False
-    """Whether this quorum was written back to etcd under a higher id (I8).
+    """Whether a member wrote this quorum back after etcd had lost its data (I8).
 
-    That happens if etcd has lost its data and another quorum has since taken the original id.
+    The id is raised by one if another quorum has taken the original id. etcd may also have lost later
+    quorums, so the next quorum takes its id from the clock (I9).
     """
     after: int = 0
     """The id of the preceding quorum if this quorum was planned in advance, and otherwise 0.

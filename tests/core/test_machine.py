@@ -167,7 +167,7 @@ def test_the_quorum_is_written_back_to_a_wiped_etcd() -> None:
     talk = Talk()
     running = talk.run_in(3, "ab").quorum
     put = only(talk.hear(ev.Listed("epoch")), ev.PutQuorum)
-    assert (put.quorum, put.revision) == (running, 0)
+    assert (put.quorum, put.revision) == (msgspec.structs.replace(running, restored=True), 0)
     put = only(talk.change("epoch", "", quorum(1, "n")), ev.PutQuorum)
     assert (put.quorum, put.revision) == (running, talk.revision)
 

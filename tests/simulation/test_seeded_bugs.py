@@ -420,6 +420,20 @@ def quorum_ids_ignore_an_old_abort(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Member, "_renew_ticket", renew_ticket)
 
 
+def a_restored_quorum_is_taken_for_the_newest(patch: pytest.MonkeyPatch) -> None:
+    """New replicas continue with the id after a restored quorum, although etcd has lost later quorums."""
+    original = Member._emit
+
+    def emit(self: Member, slot: str, effect: Any, *, once: bool = False) -> None:
+        if slot == "restore":
+            effect = msgspec.structs.replace(
+                effect, quorum=msgspec.structs.replace(effect.quorum, restored=False)
+            )
+        original(self, slot, effect, once=once)
+
+    patch.setattr(Member, "_emit", emit)
+
+
 def several(draw: Callable[..., Schedule], **more: Any) -> Callable[[], Iterable[Schedule]]:
     """Draw schedules of one kind."""
     return lambda: (draw(seed, **more) for seed in range(MOST_SEEDS))
@@ -551,6 +565,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
     (a_replaced_planned_quorum_is_forgotten, "planned", lambda: [draw_any(5044721)]),
     (quorum_ids_ignore_an_old_abort, "I6", lambda: [draw_any(5050423)]),
+    (a_restored_quorum_is_taken_for_the_newest, "I9", lambda: [draw_any(6022073)]),
 ]
 
 

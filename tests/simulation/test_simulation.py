@@ -49,6 +49,7 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         5013276,
         5044721,
         5050423,
+        6022073,
         30000265,
         30001484,
         30004075,
@@ -67,7 +68,7 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
 
     They cover keepers that are replaced in a planned change or after a long silence, replicas that are
     excluded while suspended, watches that lag for a long time, a planned quorum that is replaced while the
-    ranks enter it, and an abort that is written after etcd has lost its data.
+    ranks enter it, and an abort or an outdated quorum that is written after etcd has lost its data.
     """
     assert not run(draw_any(seed)).violation
 
