@@ -370,8 +370,10 @@ class Member:
         if running is not None and entered is not None and running.id < entered.quorum_id == quorum.id:
             self._run(quorum)  # the previous keeper had offered it
             self._on_entered(entered)
-        elif running is None or quorum.id <= (self.following or running).id or running.id in self._over:
+        elif running is None or quorum.id <= running.id or running.id in self._over:
             return
+        elif self.following is not None and quorum.id == self.following.id:
+            return  # After etcd has lost its data, a lower id may replace the planned quorum too.
         mine = quorum.names(self.replica_id, self.incarnation)
         if quorum.after == running.id:
             if (mine or self.leaving) and self._knows_all(quorum):

@@ -165,11 +165,11 @@ def test_after_a_lost_lease_the_member_key_is_rewritten_without_the_old_ticket()
 
 def test_the_quorum_is_written_back_to_a_wiped_etcd() -> None:
     talk = Talk()
-    running = talk.run_in(3, "ab").quorum
+    restored = msgspec.structs.replace(talk.run_in(3, "ab").quorum, restored=True)
     put = only(talk.hear(ev.Listed("epoch")), ev.PutQuorum)
-    assert (put.quorum, put.revision) == (msgspec.structs.replace(running, restored=True), 0)
+    assert (put.quorum, put.revision) == (restored, 0)
     put = only(talk.change("epoch", "", quorum(1, "n")), ev.PutQuorum)
-    assert (put.quorum, put.revision) == (running, talk.revision)
+    assert (put.quorum, put.revision) == (restored, talk.revision)
 
 
 def test_an_unrelated_quorum_with_the_same_id_is_superseded() -> None:

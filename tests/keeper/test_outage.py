@@ -99,7 +99,7 @@ def test_members_restore_the_keys_of_a_wiped_etcd(own_world: World, own_etcd: Et
     mark(a, b)
     own_etcd.wipe()
     own_etcd.start()
-    wait_until(lambda: own_world.get(own_world.keys.quorum) == before)
+    wait_until(lambda: own_world.get(own_world.keys.quorum) == {**before, "restored": True})
     wait_until(lambda: own_world.member("a") and own_world.member("b"))
     wait_until(lambda: own_world.get(own_world.keys.config) == config)
     undisturbed(a, b)

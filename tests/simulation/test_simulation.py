@@ -50,6 +50,7 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         5044721,
         5050423,
         6022073,
+        7018859,
         30000265,
         30001484,
         30004075,
