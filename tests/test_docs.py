@@ -139,7 +139,9 @@ def test_the_reference_lists_every_exception():
 
 def test_the_reference_lists_every_event_kind():
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "ftkit").rglob("*.py"))
-    assert first_column("Events") == set(re.findall(r'(?:self|quorums)\.record\(\s*"(\w+)"', source))
+    assert first_column("Events") == set(
+        re.findall(r'(?:self|quorums)\.(?:record|_announce)\(\s*"(\w+)"', source)
+    )
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
