@@ -70,6 +70,8 @@ class Reachability:
         self._failed: dict[str, tuple[str, Finding]] = {}
         """The peers with which a connection failed in the last check, with their address and the finding."""
         self._unreachable_since: float | None = None
+        self._is_at_fault = False
+        """Whether every check since `_unreachable_since` has shown that this group's own address is wrong."""
         self._trains_since: float | None = None
         self._offered: Mapping[str, Record] = {}
         self._fruitless = 0
@@ -162,7 +164,7 @@ class Reachability:
         self._is_due = bool(self._failed) or not reached
         refused = {name: found for name, found in findings.items() if found.outcome is Outcome.NOT_BACK}
         if refused and not reached:
-            self._unreachable(own, refused, blames_itself or len({peers[n].host for n in refused}) > 1)
+            self._unreachable(own, refused, blames_itself)
         else:
             if reached and self._unreachable_since is not None:
                 logger.warning("%s can now be reached at %s", own.replica_id, host_of(own.rendezvous))
@@ -172,10 +174,11 @@ class Reachability:
                     logger.warning("%s", _describe_pair(own, name, found))
         self._changed()
 
-    def _unreachable(self, own: Record, refused: dict[str, Finding], is_certain: bool) -> None:
+    def _unreachable(self, own: Record, refused: dict[str, Finding], blames_itself: bool) -> None:
         """Report that no peer can connect to this group, and make the group exit if that loses little.
 
-        `is_certain` means that the peer's own network cannot be the cause.
+        `blames_itself` means that the group has found its address to be wrong without the help of a peer.
+        Only then may a group exit after it has trained, because any number of peers may share a fault (I13).
         """
         now, found = time.monotonic(), next(iter(refused.values()))
         names = ", ".join(sorted(refused))
@@ -184,11 +187,12 @@ class Reachability:
             f"to {found.address} ({found.error}). {_advice(self._settings, found)}"
         )
         if self._unreachable_since is None:
-            self._unreachable_since = now
+            self._unreachable_since, self._is_at_fault = now, True
             logger.error("%s", message)
+        self._is_at_fault = self._is_at_fault and blames_itself
         patience_s = max(PATIENCE_S, self._settings.timeout if found.is_unknown_name else 0.0)
         since = self._trains_since
-        may_exit = since is None or (is_certain and self._unreachable_since - since < MOST_LOST_S)
+        may_exit = since is None or (self._is_at_fault and now - since < MOST_LOST_S)
         if may_exit and not self._was_reached and now - self._unreachable_since >= patience_s:
             self._give_up(message)
 

@@ -115,7 +115,7 @@ def test_an_unreachable_joiner_exits_without_disturbing_the_others(hosts, fault)
     assert hosts.log(2).count(" members: ") == 1, "the others never left their first quorum"
 
 
-@pytest.mark.parametrize(("fault", "others"), [("FTKIT_BIND", (2,)), ("firewall", (2, 3))])
+@pytest.mark.parametrize(("fault", "others"), [("FTKIT_BIND", (2,)), ("FTKIT_ADVERTISE", (2, 3))])
 def test_an_unreachable_replica_that_started_first_makes_way_for_the_others(hosts, fault, others):
     hosts.start_etcd()
     process, address = misconfigure(hosts, fault)

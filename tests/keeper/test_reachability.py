@@ -116,9 +116,21 @@ def test_a_group_that_has_trained_exits_only_if_it_is_to_blame_and_loses_little(
     job = job(WRONG)
     job.reach.trains()
     job.add("a")
+    job.add("b")  # Peers on several hosts may share a fault, so their agreement proves nothing.
     job.check()
     assert "own cannot be reached" in caplog.text
     assert len(job.errors) == exits
+
+
+def test_one_failed_connection_to_its_own_address_does_not_end_a_group_that_has_trained(job, monkeypatch):
+    answers = iter([False, True])
+    monkeypatch.setattr(reachability, "is_surely_wrong", lambda own: next(answers))
+    job = job(WRONG)
+    job.reach.trains()
+    job.add("a")
+    job.check()
+    job.check()
+    assert job.errors == []
 
 
 def test_a_group_that_was_reached_before_is_told_but_never_exits(job, caplog):
