@@ -6,19 +6,28 @@ import ctypes
 import logging
 import os
 import threading
+from contextlib import closing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
+from ftkit.config import Settings
+from ftkit.core.model import BROKEN, FRESH, Quorum, Seat, Version
+from ftkit.core.rank import Rank
+from ftkit.keeper.messages import Source, Sources
 from ftkit.runtime import digest as digests
 from ftkit.runtime import transfer_report
 from ftkit.runtime.digest import digest, total
+from ftkit.runtime.mailbox import Mailbox
+from ftkit.runtime.progress import ProgressReporter
 from ftkit.runtime.state import StateRegistry
 from ftkit.runtime.unchanged import survey as surveys
 from ftkit.runtime.unchanged import writes
 from ftkit.runtime.unchanged.checksums import Checksums
+from ftkit.runtime.unchanged.copy_ahead import CopyAhead
 from ftkit.runtime.unchanged.region import Region
 from transport import HTTPTransport, Progress
 from transport.state.manifest import checksum
@@ -204,6 +213,41 @@ def test_only_tensors_that_stay_the_same_are_offered(monkeypatch):
         assert offered_after_two_steps("trained") == {"frozen", "unused", "thawed", "table"}
         assert offered_after_two_steps("trained", "thawed") == {"frozen", "unused", "table"}
         survey.close()
+
+
+@pytest.mark.parametrize("has_resumed", [False, True])
+def test_a_member_that_has_resumed_from_a_checkpoint_copies_nothing_ahead(monkeypatch, has_resumed):
+    monkeypatch.setattr(surveys, "MIN_TOTAL", 1)
+    monkeypatch.setattr(surveys, "SURVEY_S", 0.0)
+
+    def survey_of(table, transport):
+        state = StateRegistry()
+        state.register("table", lambda _: None, lambda: table)
+        survey = surveys.Survey(state, transport)
+        survey.begin()
+        return closing(survey)
+
+    theirs, ours = torch.zeros(SIZE), torch.ones(SIZE)
+    settings, mailbox = Settings.resolve({}), Mailbox()
+    rank = Rank("own", min_replicas=1, max_retries=1, init_sync=True, digest_every=0, patience_s=60)
+    if has_resumed:
+        rank.offer(Quorum(id=1, seats=(Seat("own", "i", FRESH),)))
+        rank.met(rank.greeting())
+        rank.resume(Version(1, 100))
+    with (
+        HTTPTransport(token="secret") as source,
+        HTTPTransport(token="secret") as joiner,
+        survey_of(theirs, source) as offering,
+        survey_of(ours, joiner) as survey,
+    ):
+        offering.step_ended()
+        offering.step_ended()
+        sources = Sources(1, (Source("other", source.address, True),))
+        keeper = SimpleNamespace(send=lambda _: mailbox.deliver(sources))
+        parts = {"keeper": keeper, "mailbox": mailbox, "progress": ProgressReporter()}
+        with CopyAhead(survey, settings, rank, record=lambda *_, **__: None, **parts).running():
+            assert rank.version == (Version(1, 100) if has_resumed else BROKEN)
+    assert torch.equal(ours, theirs) != has_resumed
 
 
 def test_only_a_long_transfer_reports_its_progress(caplog):

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from ftkit.config import Settings
+from ftkit.core.model import FRESH
 from ftkit.core.rank import Rank
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperClient
@@ -71,7 +72,9 @@ class CopyAhead:
         survey, rank, mailbox = self._survey, self._rank, self._mailbox
         if survey is not None:
             survey.begin()
-        if survey is None or rank.trains_since is not None or not (survey.regions or survey.frozen):
+        # Members that have just resumed from a checkpoint count as new, but must not overwrite each other.
+        is_needed = rank.trains_since is not None or (rank.plan is not None and rank.version > FRESH)
+        if survey is None or is_needed or not (survey.regions or survey.frozen):
             yield
             return
         self._stopping = self._is_prepared = False
