@@ -261,7 +261,7 @@ class Manager(DeprecatedManagerNames):
 
         With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
         """
-        return self._engine.current_step()
+        return self._engine.read_step()
 
     def batches_committed(self) -> int:
         """Return the number of batches in the committed steps, counting one per replica and step."""

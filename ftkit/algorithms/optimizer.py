@@ -229,7 +229,7 @@ class Optimizer(torch.optim.Optimizer):
             if self._averages is not None:
                 self._averages = None
         else:
-            step = self._manager.current_step()
+            step = self._engine.current_step()
         self.optimizer.zero_grad(set_to_none)
         self.mark_averaged()
         return step

@@ -395,7 +395,7 @@ class Replica:
         replicas. Before the first step, the method also backs up the tensors that the transfer must not
         overwrite.
         """
-        if not self._manager.current_step() and not self._initial:
+        if not self._engine.current_step() and not self._initial:
             own = self._model.ignored_tensors()
             own += [] if self._options.syncs_initial_buffers else self.buffers.tensors()
             self._initial = [(tensor, tensor.detach().clone()) for tensor in own]
@@ -405,7 +405,7 @@ class Replica:
         initial, self._initial = self._initial, []
         if self._is_removed:
             return
-        for tensor, copy in () if self._manager.current_step() else initial:
+        for tensor, copy in () if self._engine.current_step() else initial:
             tensor.data.copy_(copy)
         self.refresh()
         self._adopt_peer_state()

@@ -85,7 +85,7 @@ class _Optimizer(Optimizer):
         """Drop the gradients."""
         engine_of(self._manager).passes.drop()
         self.optimizer.zero_grad(set_to_none)
-        return self._manager.current_step()
+        return engine_of(self._manager).current_step()
 
 
 class Prepared:

@@ -258,6 +258,8 @@ class Engine:
         """
         self.refuse_in_local_training()
         if not self.step.started:
+            if self.checkpoints is not None:
+                self.checkpoints.contents.loop.begin()
             self.join()
             self.timer.close_gap()
         if self.step.start():
@@ -535,6 +537,12 @@ class Engine:
         With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
         """
         return self.step.current_step if self.peers is None else self._merged
+
+    def read_step(self) -> int:
+        """Return `current_step()` to the script, whose loop may end by that number."""
+        if self.checkpoints is not None:
+            self.checkpoints.contents.loop.read(is_within_step=self.step.started and not self.step.committing)
+        return self.current_step()
 
     def need_quorum(self) -> None:
         """Raise an error if the job has not been joined yet."""

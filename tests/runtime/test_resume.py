@@ -13,6 +13,7 @@ import torch
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch, ConfigError, NoUsableCheckpoint, StorageError
+from ftkit.manager import engine_of
 from ftkit.runtime.checkpoints.staging import Staging
 
 Hook = Callable[[ftkit.Manager, torch.nn.Module], object]
@@ -93,6 +94,57 @@ def test_a_scheduler_that_the_script_steps_continues_exactly_after_a_finished_jo
                 schedule.step()
     assert schedule.last_epoch == 5
     assert inner.param_groups[0]["lr"] == 0.1 * 0.5**5
+
+
+@pytest.mark.parametrize("ending", ["save and crash", "exit"])
+def test_a_loop_that_resumes_from_its_last_step_does_not_train_further(tmp_path: Path, ending: str) -> None:
+    def end(manager: ftkit.Manager, _: object) -> None:
+        if manager.current_step() == 3:
+            if ending == "exit":
+                raise SystemExit(0)
+            assert manager.save_checkpoint()
+            raise KeyboardInterrupt
+
+    with pytest.raises((SystemExit, KeyboardInterrupt)):
+        train(tmp_path, 3, after=end)
+    for steps in (3, 5):
+        torch.testing.assert_close(train(tmp_path, steps), plain_torch(steps), rtol=0, atol=0)
+
+
+def crash_after_checkpoint(manager: ftkit.Manager) -> None:
+    """Let the periodic checkpoint that has begun complete, and end the script without a final one."""
+    checkpoints = engine_of(manager).checkpoints
+    checkpoints._saver.wait(60)
+    if checkpoints._saver.saved.step > 0:
+        raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize("steps", [1, 3])
+def test_a_loop_that_ends_with_zero_grad_does_not_train_past_a_periodic_checkpoint_of_its_last_step(
+    tmp_path: Path, steps: int
+) -> None:
+    for _ in range(2):
+        model, inner = build()
+        state = {"model": model, "optimizer": inner}
+        manager = ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path, checkpoint_every=steps)
+        with pytest.raises(KeyboardInterrupt), manager:  # noqa: PT012
+            net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, inner)
+            while manager.current_step() < steps:
+                backward(net, 0)
+                optimizer.step()
+                reached = optimizer.zero_grad()
+            crash_after_checkpoint(manager)
+        assert (reached, stored(tmp_path)) == (steps, [steps])
+
+
+def test_a_checkpoint_from_the_middle_of_a_loop_is_read_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(KeyboardInterrupt):
+        train(tmp_path, 5, within=lambda manager, _: crash_after_checkpoint(manager), checkpoint_every=3)
+    torch.testing.assert_close(train(tmp_path, 5), plain_torch(5), rtol=0, atol=0)
+    assert caplog.text.count("resumed at step 3") == 1
+    assert "must end by manager.current_step() or ftkit.DataLoader" in caplog.text
 
 
 def test_a_damaged_checkpoint_is_skipped_with_a_warning(

@@ -76,9 +76,9 @@ class Checkpointer:
         """The last version that the script has saved with `save_checkpoint`."""
         self._voting_since = 0.0
         self._discards = False
-        """Whether the next step is the first one after a final checkpoint; see `before_vote`."""
+        """Whether the next step may lie beyond the script's last step; see `before_vote`."""
         self._discarded_at = 0
-        """The step of the final checkpoint, from the discarded step until the next step begins."""
+        """The step of the checkpoint, from the discarded step until the next step begins."""
         self._reloads = False
         """Whether the members must load that checkpoint again, because training continues after all."""
 
@@ -203,8 +203,8 @@ class Checkpointer:
         resumed = self.resumed
         if self._reloads:
             self._discards, self._discarded_at = False, 0
-        elif resumed is not None and resumed is not before and self.contents.local is None:
-            self._discards = resumed.info.get("reason") == Reason.FINAL.value
+        elif resumed is not None and resumed is not before:
+            self._discards = self._resumer.may_overshoot
 
     # -- a step ----------------------------------------------------------------------------------------
 
@@ -219,10 +219,10 @@ class Checkpointer:
                 self._saver.start()
 
     def before_vote(self) -> None:
-        """Wait until the state may change, and discard the first step after a final checkpoint.
+        """Wait until the state may change, and discard a step that may lie beyond the script's last step.
 
-        A loop such as `while manager.current_step() < 1000` begins that step before it knows the step
-        number. The discarded step lets the loop end, so running a finished job again changes nothing.
+        A loop such as `while manager.current_step() < 1000` begins a step before it knows the step number
+        of the checkpoint. The discarded step lets the loop end if the checkpoint holds its last step.
 
         If the loop continues instead, the members load the checkpoint again. The script may have stepped a
         scheduler after the discarded step, which it would not have done in an undisturbed run.
@@ -246,6 +246,7 @@ class Checkpointer:
     def count(self, reduced: Sequence[int]) -> None:
         """Take the combined values of the vote that has committed a step."""
         self._membership.voted_at = self._voting_since
+        self.contents.loop.commit()
         if self.schedule.count(reduced):
             self._saver.stop(has_failed=True)
 

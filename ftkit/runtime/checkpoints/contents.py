@@ -17,6 +17,7 @@ from ftkit.checkpoint.store import Checkpoint
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.keeper.admission import first_difference
+from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.state import StateRegistry
 
 INNER = "ftkit inner state"
@@ -53,6 +54,7 @@ class Contents:
         self._registry = registry
         self._job = job
         self.local: LocalTraining | None = None
+        self.loop = LoopWatch()
         self.cuts: dict[str, str] = {}
         """The hash of the sharding layout of each member of the last quorum."""
         self.layout: tuple[str, ...] | None = None
@@ -87,7 +89,19 @@ class Contents:
 
     def describe(self, reason: Reason) -> dict[str, object]:
         """Return the values that the manifest stores besides the state."""
-        return {"job": self._job, "reason": reason.value, "layout": list(self.layout or ())}
+        return {
+            "job": self._job,
+            "reason": reason.value,
+            "layout": list(self.layout or ()),
+            "continues": self.loop.continues,
+        }
+
+    def may_overshoot(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the step after a resume from `checkpoint` may lie beyond the script's last step."""
+        if self.local is not None:
+            return False
+        is_final = checkpoint.info.get("reason") == Reason.FINAL.value
+        return is_final or (self.loop.relies_on_old_step and not checkpoint.info.get("continues"))
 
     def check(self, checkpoint: Checkpoint, url: str) -> None:
         """Raise an error if a checkpoint belongs to another job or model."""

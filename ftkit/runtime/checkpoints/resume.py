@@ -26,6 +26,9 @@ logger = logging.getLogger(__name__)
 
 LOOK_S = 5.0
 """How long a running job waits for storage when it checks for a checkpoint that is newer than its state."""
+_ADVICE = (
+    ". A loop that you write must end by manager.current_step() or ftkit.DataLoader, not by its own counter"
+)
 
 
 class Resumer:
@@ -40,6 +43,8 @@ class Resumer:
         self._saver = saver
         self.loaded: Checkpoint | None = None
         """The checkpoint that this rank has loaded last."""
+        self.may_overshoot = False
+        """Whether the step after `loaded` may lie beyond the script's last. All ranks of the group agree."""
         self._compared = BROKEN
         """The version that was last found to be at least as new as all usable checkpoints."""
 
@@ -106,6 +111,7 @@ class Resumer:
                 return None
             checkpoint, state = found
             is_rebuild = self._agree(self._contents.is_rebuild(state))
+            self.may_overshoot = self._agree(self._contents.may_overshoot(checkpoint))
             try:
                 self._contents.load(state, is_rebuild=is_rebuild)
             except FtkitError as error:
@@ -116,6 +122,7 @@ class Resumer:
         self._quorums.progress.healed(0, rank.version)
         self._quorums.record("resumed", bytes=checkpoint.nbytes, seconds=seconds)
         text = "resumed at step %d from the checkpoint %s in %s (%.1f MB in %.2f s)"
+        text += _ADVICE if self._contents.local is None else ""
         logger.warning(
             text, checkpoint.step, checkpoint.name, self._store.url, checkpoint.nbytes / 1e6, seconds
         )
