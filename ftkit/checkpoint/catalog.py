@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from ftkit.checkpoint.manifest import (
+    COMMITTED,
     COMMITTING,
     DAMAGED,
     FOLDER,
@@ -132,6 +133,14 @@ class Catalog:
         """Return all checkpoints, newest first."""
         found = in_parallel(self.find, self.folders, self._storage.threads)
         return _newest_first([one for one in found if one is not None])
+
+    def lost(self) -> list[str]:
+        """Return the folders of committed checkpoints whose manifest is gone, highest step first."""
+        return [
+            name
+            for name in self.folders
+            if COMMITTED in self.files(name) and MANIFEST not in self.files(name)
+        ]
 
     def find_missing(self, manifest: Manifest) -> CheckpointDamaged | None:
         """Return an error if a shard of the manifest is missing or has the wrong size."""

@@ -32,6 +32,8 @@ COMMITTING: Final = "committing"
 With this file, an incomplete manifest is an interrupted commit, so the checkpoint never existed. Without it,
 the manifest was damaged later.
 """
+COMMITTED: Final = "committed"
+"""An empty file that is written after the manifest. It tells a lost manifest from one that never existed."""
 DAMAGED: Final = "damaged.txt"
 """A note that a resume found the checkpoint damaged. Later checkpoints then do not reuse its chunks."""
 OWNER: Final = "owner.json"
@@ -58,7 +60,8 @@ def step_of(name: str) -> int:
 
 def is_ours(file: str) -> bool:
     """Return whether ftkit writes files of this name into a checkpoint's folder."""
-    return file in (MANIFEST, COMMITTING, DAMAGED) or bool(SHARD.fullmatch(file) or INDEX.fullmatch(file))
+    is_fixed = file in (MANIFEST, COMMITTING, COMMITTED, DAMAGED)
+    return is_fixed or bool(SHARD.fullmatch(file) or INDEX.fullmatch(file))
 
 
 def checksum(*parts: bytes | memoryview) -> str:

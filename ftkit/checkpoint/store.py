@@ -17,6 +17,7 @@ import msgspec
 
 from ftkit.checkpoint.catalog import Catalog, Checkpoint
 from ftkit.checkpoint.manifest import (
+    COMMITTED,
     COMMITTING,
     DAMAGED,
     INDEX,
@@ -165,6 +166,8 @@ class CheckpointStore:
             if committed := Catalog(self._storage).find(name):  # Another process was faster.
                 return committed
             raise
+        with suppress(StorageError):
+            self._storage.write(f"{name}/{COMMITTED}", [], durable=False)
         with suppress(StorageError):  # The checkpoint exists. Retention removes these files with it.
             leftovers = [f"{name}/{file}" for file in (COMMITTING, *(one.file for one in receipts))]
             in_parallel(self._storage.delete, leftovers, self._storage.threads)
@@ -202,9 +205,11 @@ class CheckpointStore:
                 self._delete(catalog.unneeded([name], catalog.checkpoints), lambda: True)
 
     def _delete(self, files: dict[str, list[str]], allowed: Callable[[], bool]) -> None:
-        # All manifests go first, so an interruption leaves no checkpoint that lacks a shard.
+        # In this order, an interruption leaves no checkpoint that lacks its manifest or a shard.
         paths = [f"{folder}/{file}" for folder, names in files.items() for file in names]
-        for path in sorted(paths, key=lambda path: not path.endswith(MANIFEST)):
+        for path in sorted(
+            paths, key=lambda path: (not path.endswith(COMMITTED), not path.endswith(MANIFEST))
+        ):
             if not allowed():
                 return
             self._storage.delete(path)
@@ -238,13 +243,16 @@ class CheckpointStore:
         try, `agree` receives whether it failed on this rank, and returns whether it failed on any rank.
 
         Raises:
-            NoUsableCheckpoint: there are checkpoints, but all are damaged.
+            NoUsableCheckpoint: there are checkpoints, but all are damaged or have lost their manifest.
             CheckpointMismatch: `load` raised `StateMismatch`.
             CheckpointTooNew: a later release of ftkit has written to the directory.
         """
         catalog = Catalog(self._storage)
         catalog.refuse_newer_format()
         problems = []
+        for name in catalog.lost():
+            problems.append(f"{name}: {MANIFEST} is missing")
+            logger.warning("the checkpoint %s in %s is damaged: %s is missing", name, self.url, MANIFEST)
         for checkpoint in catalog.checkpoints:
             problem = ""
             try:
@@ -279,6 +287,12 @@ class CheckpointStore:
             raise NoUsableCheckpoint(
                 f"{self.url} contains checkpoints, but none is usable ({'; '.join(problems)}). Restore the "
                 "damaged files, or use another checkpoint_dir to train from the beginning"
+            )
+        if catalog.folders:
+            logger.warning(
+                "training starts from the beginning, because the checkpoint %s in %s was never completed",
+                catalog.folders[0],
+                self.url,
             )
         return None
 

@@ -171,6 +171,19 @@ def test_training_never_starts_over_checkpoints_that_it_cannot_use(tmp_path: Pat
     assert stored(tmp_path) == [2]
 
 
+def test_a_lost_manifest_stops_the_job_but_an_incomplete_first_checkpoint_does_not(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    train(tmp_path, 2)
+    (folder,) = tmp_path.glob("step-*")
+    (folder / "manifest.json").unlink()
+    with pytest.raises(NoUsableCheckpoint, match=r"manifest\.json is missing"):
+        train(tmp_path, 3)
+    (folder / "committed").unlink()
+    torch.testing.assert_close(train(tmp_path, 3), plain_torch(3), rtol=0, atol=0)
+    assert "was never completed" in caplog.text
+
+
 def test_a_directory_that_cannot_be_listed_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
     (tmp_path / "loop").symlink_to(tmp_path / "loop")
     with pytest.raises(StorageError):
