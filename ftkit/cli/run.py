@@ -48,7 +48,7 @@ examples:
 
 exit code, the same on all nodes of the group:
   0      the script has finished                              do not restart
-  2      a setting is wrong, or the model does not match      do not restart
+  2      wrong setting or model, or failed final checkpoint   do not restart
   75     the group has left after SIGTERM or `ftkit drain`    restart
   other  a rank has crashed or hung (128 + n for signal n)    restart
 """

@@ -35,7 +35,7 @@ class CheckpointStatus:
     def hear(self, report: CheckpointReport) -> None:
         """Handle a rank's report."""
         self.error = report.error
-        self._herald.saved(report.step, report.error)
+        self._herald.saved(report.step, report.error, report.failed_step)
         if report.publishes:
             self._publish(NewestCheckpoint(step=report.step, time=report.time))
 

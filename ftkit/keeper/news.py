@@ -71,6 +71,8 @@ class Saved(msgspec.Struct, frozen=True, tag="saved"):
     group: str
     step: int | None
     error: str = ""
+    failed_step: int | None = None
+    """The step whose checkpoint has failed with `error`."""
 
 
 class EtcdAnswers(msgspec.Struct, frozen=True, tag="etcd"):
@@ -111,9 +113,9 @@ class Herald:
         """Report that the group is exiting, and its last step."""
         self.tell(Ends(self._group, max(0, step), finished, asked, totals))
 
-    def saved(self, step: int | None, error: str) -> None:
+    def saved(self, step: int | None, error: str, failed_step: int | None = None) -> None:
         """Report the step of the newest checkpoint, or why a checkpoint has failed."""
-        self.tell(Saved(self._group, step, error[:_LONGEST]))
+        self.tell(Saved(self._group, step, error[:_LONGEST], failed_step))
 
     def tell(self, news: News) -> None:
         """Write a message to the pipe. Drop it if the pipe has no reader or is full."""

@@ -84,6 +84,8 @@ class GroupMachine:
         """Whether the group's script has ever joined the job."""
         self.was_asked = False
         """Whether the group has trained since its last start and was then asked to leave the job."""
+        self.has_failed_to_save = False
+        """Whether the checkpoint of the group's last step has failed. A restart cannot repair that."""
         self._spec = spec
         self._uniform = uniform
         self._restarts = 0
@@ -146,6 +148,7 @@ class GroupMachine:
         after = f"after {ran_s:.1f} s"
         if code == 0 or (self._stopping and code == LEFT_EXIT):
             how = "left gracefully" if self._stopping or self.was_asked else "ended well"
+            how = "ended without a checkpoint of its last step" if self.has_failed_to_save else how
             return self._over(0, f"{how} {after}")
         if self._stopping and code in (-signal.SIGTERM, 128 + signal.SIGTERM):
             # A rank that has no manager yet (it is still importing) dies from SIGTERM and loses nothing.

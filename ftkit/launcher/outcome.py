@@ -23,6 +23,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a signal or an operator has asked the group to leave."""
     finished: bool = False
     """Whether the group has declared training complete."""
+    unsaved: bool = False
+    """Whether the checkpoint of the group's last step has failed."""
 
     def merge(self, later: Outcome) -> Outcome:
         """Return this outcome combined with a later one.
@@ -36,6 +38,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             cause=counts.cause,
             asked=self.asked or later.asked,
             finished=self.finished or later.finished,
+            unsaved=self.unsaved or later.unsaved,
         )
 
     def verdict(self) -> tuple[int, str]:
@@ -46,4 +49,6 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             return LEFT_EXIT, "the group has left on request and should be started again"
         if self.code == FINAL_EXIT:
             return self.code, f"{self.cause}, and a restart cannot fix that error"
+        if self.unsaved and not self.code:
+            return FINAL_EXIT, "the script has finished, but its last checkpoint has failed"
         return self.code, self.cause or "the script has finished"

@@ -10,6 +10,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from ftkit.errors import LEFT_EXIT
 from ftkit.launcher.group import Act, Phase
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.hearing import Hearing
@@ -66,6 +67,7 @@ class Runner:
                 self._guardian.end()
             self._carry_out(self._standing.goodput())
             code, why = self._machine.outcome.verdict()
+            self._carry_out(self._standing.saved(is_complete=code != LEFT_EXIT))
             self._say(f"{self._name}: {why}; exiting with code {code}")
         return code
 
@@ -100,7 +102,8 @@ class Runner:
         machine, standing = self._machine, self._standing
         for news in self._hearing.read():
             self._carry_out(standing.hear(news, now))
-        machine.note(Outcome(asked=standing.has_left(self._name), finished=standing.has_finished(self._name)))
+        asked, finished = standing.has_left(self._name), standing.has_finished(self._name)
+        machine.note(Outcome(asked=asked, finished=finished, unsaved=standing.has_failed_to_save(self._name)))
         if machine.me.node == 0:  # The keeper runs on node 0, so the other nodes hear nothing from it.
             self._carry_out(standing.tick(now))
         if self._links and machine.phase is Phase.WAITING and now > self._began + PATIENCE_S:

@@ -1,4 +1,4 @@
-"""Tell the user of `ftkit launch` which steps are stored in a checkpoint. This module does no I/O."""
+"""Tell the user of `ftkit launch` or `ftkit run` which steps are in a checkpoint. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -12,13 +12,21 @@ class Saving:
         self._is_on = False
         self._step: int | None = None
         self._error = ""
+        self._failed_step: int | None = None
 
     def hear(self, news: Saved) -> None:
         """Process one report."""
         self._is_on = True
-        if news.step is not None:
-            self._step, self._error = news.step, ""
-        self._error = news.error or self._error
+        if news.error:
+            self._error, self._failed_step = news.error, news.failed_step
+        elif news.step is not None:
+            self._step = news.step
+            if news.step >= (self._failed_step or 0):
+                self._error, self._failed_step = "", None
+
+    def has_failed(self, step: int) -> bool:
+        """Return whether a group has tried to save `step`, and no group here has succeeded."""
+        return self._failed_step == step != self._step
 
     def after_loss(self) -> str:
         """Describe how training continues after all replicas have lost their state."""
@@ -39,7 +47,7 @@ class Saving:
         if not self._is_on:
             advice = "ftkit has written no checkpoint, because checkpoint_dir (--checkpoint-dir) is not set"
             return [] if is_complete or not step else [advice]
-        if self._step is not None and self._step >= step:
+        if self._step is not None and self._step >= step and not self.has_failed(step):
             return [f"the checkpoint of {unit} {self._step} is saved"]
         if not step:
             return []

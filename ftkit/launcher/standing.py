@@ -228,6 +228,11 @@ class Standing:
         """Return True if all groups have left on request, so that none of them has completed training."""
         return all(self.has_left(name) and not self.has_finished(name) for name in self._groups)
 
+    def has_failed_to_save(self, name: str) -> bool:
+        """Return True if the group has exited at the job's last step, whose checkpoint has failed."""
+        end, last = self._groups[name].end, max(group.step or 0 for group in self._groups.values())
+        return end is not None and end.step == last and self._saving.has_failed(last)
+
     def saved(self, *, is_complete: bool) -> list[str]:
         """Return the lines that say whether the last step is in a checkpoint; see `Saving.at_end`."""
         last = max(self._groups.values(), key=lambda group: group.step or 0)

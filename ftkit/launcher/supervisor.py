@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from ftkit.config import LAUNCH_NEWS
 from ftkit.config.run import LAUNCH_TIME
+from ftkit.errors import FINAL_EXIT
 from ftkit.etcd.ports import free_port
 from ftkit.launcher.group import Act, Effect, GroupMachine, Phase
 from ftkit.launcher.guardian import Guardian
@@ -84,7 +85,7 @@ class Supervisor:
         """The threads that forward the ranks' output, including those of ranks that have exited."""
 
     def run(self) -> int:
-        """Run all groups until they exit. Return 0, or the exit code of the first group that failed.
+        """Run all groups until they exit. Return 0, or the exit code of the first failure.
 
         Call this method from the main thread, because it installs signal handlers.
         """
@@ -190,6 +191,7 @@ class Supervisor:
             group.joined |= self._standing.has_joined(group.name)
             self._standing.ended(group.name, now)
             group.was_asked = self._standing.was_asked(group.name)
+            group.has_failed_to_save = self._standing.has_failed_to_save(group.name)
             self._carry_out(group, group.rank_exited(rank.number, code, now))
             if code != 0 and self._standing.has_finished(group.name):
                 self._failed_after = group.name, code if code > 0 else 128 - code
@@ -231,6 +233,10 @@ class Supervisor:
                     f"training has finished, but the rest of the script has failed on {name} (exit {code}), "
                     "and no other group has completed the script"
                 )
+                return code
+            if any(self._standing.has_failed_to_save(group.name) for group in self._groups):
+                code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
+                self._say(f"the last checkpoint has failed; exiting with code {code}")
                 return code
             if not is_stopped:
                 num = len(self._groups)

@@ -284,7 +284,7 @@ class Saver:
         logger.error("could not write the checkpoint of step %d: %s", version.step, why)
         self._schedule.retry_later(time.monotonic())
         self._quorums.record("checkpoint_failed", why=why)
-        self._quorums.tell_keeper(CheckpointReport(error=why))
+        self._quorums.tell_keeper(CheckpointReport(error=why, failed_step=version.step))
 
     def report(self, step: int | None, at: float, *, publishes: bool = False) -> None:
         """Tell the keeper which checkpoint is the newest; see `CheckpointReport`."""
