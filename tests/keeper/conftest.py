@@ -101,7 +101,9 @@ class World:
         self.urls = urls
         self.keys = JobKeys(job)
         self.ranks: list[Rank] = []
-        self.etcd = Etcd(EtcdSettings(endpoints=urls, user=user, password=password))
+        # The keepers choose the address of an embedded etcd, so such a job cannot be inspected.
+        endpoints = ("http://127.0.0.1:0",) if urls == ("embedded",) else urls
+        self.etcd = Etcd(EtcdSettings(endpoints=endpoints, user=user, password=password))
 
     def start(
         self,
