@@ -16,7 +16,7 @@ _AMOUNT = re.compile(r"(\d+(?:\.\d*)?|\.\d+) *([a-z]+) *")
 
 
 def seconds_of(text: str) -> float | None:
-    """Return the seconds of a duration with units, or None if the text is something else."""
+    """Convert a duration such as `1h30m` to seconds. Return None unless the text is a duration with units."""
     amounts = _AMOUNT.findall(text.lower())
     if not amounts or _AMOUNT.sub("", text.lower()) or any(unit not in _UNITS for _, unit in amounts):
         return None

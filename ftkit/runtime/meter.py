@@ -1,7 +1,10 @@
-"""Turn one rank's step times into the job's goodput and its stragglers, and report them to the keeper.
+"""Measure how much of the job's time is useful training (goodput), and find slow replicas (stragglers).
 
-The replicas exchange their numbers with every eighth commit vote, so no collective is added. The decisions
-are made in `core/goodput.py` and `core/stragglers.py`.
+Each rank records the times of its own steps. The replicas add these numbers to every eighth commit vote,
+which is the all-reduce that ends a step. The exchange therefore needs no extra collective. The results go to
+the keeper, the process that coordinates this replica group with the others.
+
+The decisions are made in `core/goodput.py` and `core/stragglers.py`.
 """
 
 from __future__ import annotations
@@ -25,14 +28,18 @@ logger = logging.getLogger(__name__)
 REPORT_S = 0.25
 """The seconds between two regular reports to the keeper."""
 _FIRST_EXCHANGE = 2
-"""The vote of a quorum with the first exchange. Only then do the totals include the change of quorum."""
+"""After the set of replicas has changed, they first exchange their times at the vote with this number.
+
+The first vote would be too early. The time that the change took is added to the totals only after that vote.
+"""
 
 
 class Meter:
-    """Accounts for the time of each committed step.
+    """Records how long each committed step took, and what the time was spent on.
 
-    With LocalSGD or DiLoCo, a step is a round. The training thread then calls `end_inner_step`, and the round
-    thread calls the other methods.
+    With LocalSGD or DiLoCo, one synchronization round counts as one step. Two threads then use the meter. The
+    training thread calls `end_inner_step`. The background thread that runs the rounds calls the other
+    methods.
     """
 
     def __init__(self, quorums: Quorums, share: Callable[[], float], leave: Callable[[str], None]) -> None:
@@ -45,20 +52,37 @@ class Meter:
         self._ledger, self._own = Ledger(), OwnTimes()
         self._detector, self._policy = Detector(), DrainPolicy()
         self._inner: deque[list[float]] | None = None
-        """The times of the inner steps since the last round, or None without local training."""
+        """With LocalSGD or DiLoCo, the times of each optimizer step since the last synchronization.
+
+        The value is None in other kinds of training.
+        """
         self._quorum: Quorum | None = None
         """The quorum that has committed the last step."""
         self._change: Disruption | None = None
-        """How the quorum has changed before the last step, or None if it has not."""
+        """How the set of replicas changed just before the last step, for example through a failure.
+
+        The value is None if the same quorum has committed the last two steps.
+        """
         self._rank_share = 0.0
-        """This replica group's share of all ranks in the quorum."""
+        """The fraction of all ranks that are in this replica group, such as 0.25 for 2 of 8."""
         self._channel: object = None
         self._votes_left = 0
-        """The number of votes on `_channel` until the next exchange. It is the same on all members."""
+        """A countdown of the commit votes until the replicas next exchange their times.
+
+        All replicas count alike, so they add their times to the same vote. The countdown restarts when the
+        votes move to a new connection. `_channel` is the current connection.
+        """
         self._is_agreed = False
-        """Whether the totals are the job's. After a heal, they are outdated until the next exchange."""
+        """Whether this replica's time totals are valid for the whole job.
+
+        A replica that has just copied its state from a peer has outdated totals. They become valid when the
+        replicas next exchange their times.
+        """
         self._uncounted: list[tuple[list[float], Sequence[int]]] = []
-        """The times of the latest steps and of their slowest ranks, which the totals do not include yet."""
+        """The recent steps that have not been added to the totals yet.
+
+        Each entry has two parts: this rank's times, and the times of the slowest rank in this replica group.
+        """
         self._step = 0
         """The number of the last step that the totals include."""
         self._committed = self._steps = 0
@@ -67,7 +91,10 @@ class Meter:
         quorums.before_goodbye = self._report
 
     def train_locally(self, *, holds_up: bool) -> None:
-        """Switch to local training. `holds_up` says whether the replicas wait for a slower one."""
+        """Prepare the meter for LocalSGD or DiLoCo.
+
+        `holds_up` says whether a slow replica makes the other replicas wait.
+        """
         self._inner, self._detector.holds_up = deque(), holds_up
 
     def totals(self) -> Totals | None:
@@ -85,7 +112,10 @@ class Meter:
     # -- the vote ------------------------------------------------------------------------------------
 
     def ballot(self) -> list[int]:
-        """Return the integers to send with the next commit vote. Most votes need none."""
+        """Return the timing data to add to the next commit vote, encoded as integers.
+
+        The replicas exchange their times only every few steps, so the list is usually empty.
+        """
         quorums = self._quorums
         votes = quorums.connections.votes
         if votes is not self._channel:
@@ -106,17 +136,23 @@ class Meter:
         return self._ledger.words(votes.rank) + own
 
     def group_words(self) -> list[int]:
-        """Return this rank's loading time and own time in microseconds, for a MAX all-reduce in its group."""
+        """Return two times of this rank's current step, in microseconds.
+
+        The first is the time spent loading data. The second is the time spent loading data and computing. The
+        caller all-reduces both with MAX within the replica group, which gives the times of the slowest rank.
+        With LocalSGD or DiLoCo, the list is empty.
+        """
         if self._inner is not None:
             return []
         data_s, compute_s = self._timer.own()
         return [int(data_s * 1e6), int((data_s + compute_s) * 1e6)]
 
     def commit(self, sent: Sequence[int], reduced: Sequence[int], of_group: Sequence[int]) -> None:
-        """Count a step that the vote has committed.
+        """Record the time of a step that the replicas have just voted to commit.
 
-        `sent` is the result of `ballot`. `reduced` and `of_group` are the all-reduced results of `ballot` and
-        of `group_words`.
+        `sent` is the list that `ballot` returned for this vote. `reduced` is that list after the all-reduce
+        between the replicas. `of_group` is the list from `group_words` after the all-reduce within this
+        replica group.
         """
         rank, inner, timer = self._quorums.rank, self._inner, self._timer
         quorum, previous, self._change = rank.quorum, self._change, None
@@ -151,7 +187,11 @@ class Meter:
     def _count(
         self, spent: list[float], of_group: Sequence[int], change: Disruption | None, size: int = 1
     ) -> None:
-        """Add the step after `_step` to all totals. `size` is its number of optimizer steps."""
+        """Add the times of one more step to all totals, and advance `_step`.
+
+        `size` is the number of optimizer steps that these times cover. With LocalSGD or DiLoCo, they cover a
+        whole synchronization round.
+        """
         self._step += 1
         data_s, compute_s, wait_s, checkpoint_s, quorum_s, regroup_s, discarded_s = spent
         work_s, recovery_s = data_s + compute_s + wait_s, quorum_s + regroup_s + discarded_s
@@ -178,7 +218,11 @@ class Meter:
         self._recovery_s += recovery_s + lost_s
 
     def discard(self) -> None:
-        """Count an attempt that was not committed. A failed round does not interrupt local training."""
+        """Count the current step's time as lost, because the step was not committed.
+
+        This does nothing with LocalSGD or DiLoCo. There, a replica keeps training when a synchronization
+        fails.
+        """
         if self._inner is None:
             self._timer.discard()
 
@@ -191,7 +235,11 @@ class Meter:
         self._inner.append(spent)
 
     def _enter(self, quorum: Quorum) -> None:
-        """Note the first committed step of a quorum."""
+        """Adjust to a new set of replicas, which has just committed its first step.
+
+        The method records whether replicas have failed or joined, and starts a new measurement of this rank's
+        speed.
+        """
         before = set() if self._quorum is None else {seat[:2] for seat in self._quorum.seats}
         members = {seat[:2] for seat in quorum.seats}
         failed = not quorum.after and not before < members
@@ -229,7 +277,11 @@ class Meter:
                 self._leave("drained as a straggler")
 
     def _announce(self, kind: str, member: Member, found: Straggler, text: str) -> None:
-        """Record an event on every rank. Only the straggler and the quorum's first member also log it."""
+        """Report an event about a slow replica.
+
+        Every rank records the event. To keep the logs short, at most two replicas also log a warning: the
+        slow replica and the first member of the quorum.
+        """
         name, settings = member[0], self._settings
         self._quorums.record(kind, replica_id=name, **msgspec.structs.asdict(found))
         self._report_at = 0.0

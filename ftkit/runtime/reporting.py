@@ -14,7 +14,10 @@ from ftkit.telemetry.otel import EventExporter
 
 
 def choose_log_format(arguments: Mapping[str, object]) -> None:
-    """Switch to JSON logs before the settings are validated, so that errors in the settings are JSON too."""
+    """Switch to JSON logs if the setting `log_format` asks for them.
+
+    This runs before the settings are validated. An error about an invalid setting is then logged as JSON too.
+    """
     if given("log_format", arguments) == "json":
         _use_json(Origin("trainer", given("job", arguments), given("replica_id", arguments)))
 
@@ -25,7 +28,11 @@ def start_reporting(
     position: Callable[[], tuple[int | None, int | None]],
     opened: ExitStack,
 ) -> None:
-    """Start what the settings ask for. `position` returns the quorum id and the step."""
+    """Start JSON logging and the OpenTelemetry export, each only if the settings enable it.
+
+    `position` is a function that returns the current quorum id and step. Each JSON line includes both
+    numbers.
+    """
     if settings.log_format == "json":
         _use_json(Origin("trainer", settings.job, settings.replica_id, settings.group_rank, position))
     if settings.otel:

@@ -34,45 +34,59 @@ _NOTHING = [0.0] * len(Use)
 
 
 class StepTimer:
-    """A stopwatch that assigns every moment of the training thread to one `Use`.
+    """A stopwatch that divides the training thread's time among the categories in `Use`.
 
-    The timer cannot see a data loader other than torch's. It therefore also measures the *gaps* in which a
-    loop fetches batches: from an update to the next step, and from a backward pass to the next forward pass.
-    The gaps count as data loading in the steps that have no measured loading time.
+    The timer can measure data loading directly only for torch's data loader. For other loaders, it makes an
+    estimate from the two *gaps* in which a training loop usually fetches a batch:
+
+    - from the optimizer's update to the start of the next step
+    - from a backward pass to the next forward pass
+
+    If a step has no directly measured loading time, its gaps count as data loading.
     """
 
     def __init__(self) -> None:
         self.thread = 0
         """The id of the training thread, or 0 before training starts."""
         self.since = monotonic()
-        """The monotonic time up to which the time has been assigned."""
+        """The `time.monotonic()` value at which the running interval began.
+
+        All earlier time has already been added to a category.
+        """
         self._spent = _NOTHING.copy()
         self._use = _COMPUTE
         self._gaps_s = 0.0
         self._gap_from: float | None = None
-        """The compute time at which the current gap began, or None outside a gap."""
+        """The step's compute time in seconds at the moment when `open_gap` was called.
+
+        `close_gap` subtracts this value to get the length of the gap. The value is None while no gap is open.
+        """
         self._ignores_waits = False
 
     def start(self, *, by_rounds: bool = False) -> None:
         """Start measuring the calling thread.
 
-        With `by_rounds`, the collectives run on a background thread, so `begin_wait` does nothing.
+        LocalSGD and DiLoCo set `by_rounds`. Their collectives run on a background thread, so `begin_wait`
+        then does nothing.
         """
         self.thread, self._ignores_waits = threading.get_ident(), by_rounds
         self.take()
 
     def switch(self, use: int) -> int:
-        """Assign the time from now on to `use`, and return the previous use."""
+        """Count the time from now on under the category `use`. Return the previous category."""
         now, before = monotonic(), self._use
         self._spent[before] += now - self.since
         self._use, self.since = use, now
         return before
 
     def begin_wait(self) -> int | None:
-        """Record that a collective begins. Pass the result to `end_wait`.
+        """Start counting time as waiting, because a collective begins. Pass the result to `end_wait`.
 
-        A collective that is part of a checkpoint or of a recovery does not count as a wait. Autograd's
-        threads may call this too, because the training thread is blocked while they run.
+        A collective during a checkpoint or a recovery does not count as waiting. Its time stays in the
+        current category.
+
+        Autograd's threads may call this method too. That is safe because the training thread is blocked while
+        they run.
         """
         before = self._use
         if before > _COMPUTE or self._ignores_waits:
@@ -108,24 +122,34 @@ class StepTimer:
         return self._spent[_COMPUTE] + (monotonic() - self.since if self._use == _COMPUTE else 0.0)
 
     def open_gap(self) -> None:
-        """Record that the script may fetch a batch next."""
+        """Mark the start of an interval in which the script may fetch a batch.
+
+        If the data loader cannot be measured directly, such intervals count as data loading.
+        """
         if self._use == _COMPUTE:
             self._gap_from = self._spent[_COMPUTE] + (monotonic() - self.since)
 
     def close_gap(self) -> None:
-        """Record that the script has its batch."""
+        """End the interval that `open_gap` has started, because the script now has its batch."""
         if self._gap_from is not None:
             running_s = monotonic() - self.since if self._use == _COMPUTE else 0.0
             self._gaps_s += self._spent[_COMPUTE] + running_s - self._gap_from
             self._gap_from = None
 
     def own(self) -> tuple[float, float]:
-        """Return the seconds of loading data and of computing so far, as `take` would."""
+        """Return the seconds that the current step has spent on loading data and on computing.
+
+        Unlike `take`, this method does not reset the counters.
+        """
         data_s, compute_s = self._spent[_DATA], self._compute_s()
         return (data_s, compute_s) if data_s else (self._gaps_s, compute_s - self._gaps_s)
 
     def take(self) -> list[float]:
-        """Return the seconds of each use since the previous call, and end the wait for the commit vote."""
+        """Return the seconds spent in each `Use` since the previous call, and reset the counters.
+
+        The timer may still be counting the wait for the commit vote. In that case, it returns to counting
+        compute time.
+        """
         now, spent = monotonic(), self._spent
         spent[self._use] += now - self.since
         self._spent, self.since = _NOTHING.copy(), now

@@ -13,9 +13,10 @@ LONG_S = 1.0
 """The seconds after which a transfer counts as long. Shorter transfers report nothing."""
 
 WARN_S = 10.0
-"""The longest pause between two log lines. From this duration on, the lines are warnings.
+"""The longest pause between two progress lines in the log, in seconds.
 
-Python prints only warnings by default, and a script that is silent for so long looks hung.
+Once a transfer has run for this long, its progress lines also become warnings. By default, Python hides log
+lines below that level, and a script that prints nothing for so long looks hung.
 """
 
 
@@ -23,7 +24,12 @@ class TransferReport:
     """Reports one transfer. Use it as a context manager, and pass `update` to the transport."""
 
     def __init__(self, what: str, show: Callable[[int, int], None]) -> None:
-        """`what` starts each log line. `show` gets the finished and the total bytes, and zeros at the end."""
+        """Create the report.
+
+        `what` describes the transfer, and is the start of each log line. `show` is called with the number of
+        bytes that are done and the total number of bytes. When a long transfer ends, `show` is called with
+        two zeros.
+        """
         self._what, self._show = what, show
         self._next_line_s = 2 * LONG_S
         self.last: Progress | None = None

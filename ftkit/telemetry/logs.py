@@ -28,7 +28,7 @@ class Origin:
     """The fields that say which process has written a line. Unknown values are None."""
 
     source: str
-    """`launch`, `trainer` or `keeper`."""
+    """The kind of process: `launch`, `trainer` or `keeper`."""
     job: str | None
     replica: str | None = None
     rank: int | None = None
@@ -36,7 +36,10 @@ class Origin:
     """A function that returns the current quorum id and step. Any thread may call it."""
 
     def line(self, message: str, level: str = "INFO", **more: object) -> str:
-        """Return one JSON object, which is pure ASCII and contains no line break."""
+        """Format a message as one line of JSON, with the time and the fields that identify this process.
+
+        The result is pure ASCII and contains no line break.
+        """
         quorum, step = self.position()
         now = datetime.datetime.fromtimestamp(time.time(), datetime.timezone.utc)
         fields = {"time": now.isoformat(timespec="milliseconds"), "level": level, "source": self.source}
@@ -48,7 +51,7 @@ _origin: Origin | None = None
 
 
 def json_origin() -> Origin | None:
-    """Return this process's origin if it logs JSON, and otherwise None."""
+    """Return the fields that identify this process in JSON logs, or None if JSON logging is off."""
     return _origin
 
 
@@ -62,9 +65,10 @@ def parse_line(text: str) -> dict[str, Any] | None:
 
 
 def use_json(origin: Origin, *, stdout: bool) -> None:
-    """Write JSON to standard error from now on, and with `stdout` to standard output too.
+    """Format everything that this process writes to standard error as JSON from now on.
 
-    A second call only replaces the origin. Handlers that write to files keep their formats.
+    If `stdout` is True, standard output is formatted too. Logging handlers that write to files keep their
+    formats. A second call changes only `origin`, the fields that identify the process in each line.
     """
     global _origin
     is_first, _origin = _origin is None, origin
@@ -100,7 +104,7 @@ class _Formatter(logging.Formatter):
 
 
 def _report_exceptions(stderr: TextIO) -> None:
-    """Write each uncaught exception as one line."""
+    """Install hooks that write each uncaught exception, with its traceback, as one line of JSON."""
     report = sys.excepthook
 
     def write(error: BaseException | None, text: str) -> None:
@@ -140,7 +144,10 @@ class _Lines:
         return False
 
     def write(self, text: str) -> int:
-        """Write the complete lines. A carriage return also ends a line, because progress bars use it."""
+        """Write each complete line of `text` as JSON, and keep an unfinished line for the next call.
+
+        A carriage return also ends a line, because progress bars use it instead of a newline.
+        """
         if not isinstance(text, str):  # Some libraries write bytes to find out whether a stream is binary.
             raise TypeError(f"write() argument must be str, not {type(text).__name__}")
         if text.endswith("\n") and parse_line(text):
@@ -155,7 +162,7 @@ class _Lines:
         self.write("".join(texts))
 
     def flush(self) -> None:
-        """End the unfinished line, if there is one."""
+        """Write any text that is still waiting for its newline, and flush the stream."""
         self.write("\n")
         self._stream.flush()
 
@@ -166,13 +173,23 @@ class _Lines:
 
 
 class PlainFormatter(logging.Formatter):
-    """A formatter for text logs that escapes terminal control characters. It indents further lines."""
+    """A formatter for text logs that escapes terminal control characters.
+
+    If a message has several lines, all lines after the first are indented.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the record as text in which no line of a message can pass for another record."""
+        """Return the record as text.
+
+        Only the first line starts at the left margin. A later line therefore cannot be mistaken for a new log
+        record.
+        """
         return "\n  ".join(map(plain, super().format(record).split("\n")))
 
 
 def plain(text: str) -> str:
-    """Escape line breaks and terminal control characters, so that a user's text is shown as it is."""
+    """Replace line breaks and terminal control characters with visible escape codes.
+
+    Text from a user can then be printed without starting a new line or controlling the terminal.
+    """
     return text if text.isprintable() else "".join(c if c.isprintable() else f"\\x{ord(c):02x}" for c in text)

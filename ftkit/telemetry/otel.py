@@ -16,13 +16,20 @@ from ftkit.config.settings import otel_variable
 from ftkit.errors import ConfigError
 
 _FLUSH_S = 3.0
-"""The most seconds that an unreachable collector may delay the end of training."""
+"""How many seconds `close` waits for the queued events to be sent.
+
+The limit keeps an unreachable OpenTelemetry collector from delaying the end of training for longer.
+"""
 _OTLP = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_proto_grpc"}
 _WARNINGS = frozenset(("abort", "drifted", "failed_step", "straggler", "checkpoint_failed"))
 
 
 class EventExporter:
-    """The exporter of one rank. It has its own provider, separate from any in the script."""
+    """Sends the events of one rank to OpenTelemetry.
+
+    The exporter creates its own `LoggerProvider`. It does not use or replace a provider that the training
+    script has set up.
+    """
 
     def __init__(self, settings: Settings) -> None:
         """Start the exporter, or raise ConfigError if a package is missing."""
@@ -71,7 +78,11 @@ class EventExporter:
 
 
 def _exporter(name: str) -> Any:
-    """Create the exporter that a word in `OTEL_LOGS_EXPORTER` names, or return None for `none`."""
+    """Create the OpenTelemetry log exporter with the given name.
+
+    `name` is one entry of the comma-separated variable `OTEL_LOGS_EXPORTER`, such as `otlp`. For the name
+    `none`, the result is None.
+    """
     if name == "none":
         return None
     if name == "otlp":
@@ -89,7 +100,7 @@ def _exporter(name: str) -> Any:
 
 
 def _value(value: object) -> Any:
-    """Convert a value to one of the types that an attribute may have."""
+    """Convert a value to a type that OpenTelemetry accepts as an attribute of a log record."""
     if isinstance(value, list | tuple | set | frozenset):
         return [_value(item) for item in value]
     if isinstance(value, bool | int | float):

@@ -1,7 +1,8 @@
-"""Decide how long the Trainer still trains after it has loaded a state.
+"""Decide at which step the Hugging Face Trainer stops after it has loaded a saved state.
 
-`TrainerState` holds the total number of steps. A checkpoint may come from a run with other arguments or with
-another number of replicas. The new total then applies, as it does with the Trainer's own checkpoints.
+The total number of steps is part of `TrainerState`, so loading a checkpoint overwrites the total. But the
+checkpoint may come from a run with other arguments or with another number of replicas. In that case, the
+total of the current run applies. The Trainer treats its own checkpoints in the same way.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 
 class Limits:
-    """The length of one call of `Trainer.train()`, and whether that training is complete."""
+    """Tracks how many steps one call of `Trainer.train()` should run, and whether it has finished."""
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
         self._manager, self._trainer = manager, trainer
@@ -34,12 +35,22 @@ class Limits:
         self._has_finished = True
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the values that determine the total, and whether training has ended."""
+        """Return the values that determine the total number of steps, and whether training has ended.
+
+        The values are the arguments `max_steps` and `num_train_epochs`, and the planned number of replicas.
+        """
         replicas = self._manager.planned_replicas()
         return {"arguments": self._arguments, "replicas": replicas, "finished": self._has_finished}
 
     def load_state_dict(self, saved: Any) -> None:
-        """Restore this run's own total if it is meant to differ. Call this after loading `TrainerState`."""
+        """Choose between the saved total number of steps and the total of the current run.
+
+        The current run's total applies if `max_steps` or `num_train_epochs` has changed. It also applies if
+        the saved run is unfinished and was planned for another number of replicas. Otherwise the saved total
+        stays.
+
+        Call this method after loading `TrainerState`, which contains the saved total.
+        """
         state, replicas = self._trainer.state, self._manager.planned_replicas()
         has_same_arguments = list(saved["arguments"]) == self._arguments
         self._has_finished = saved["finished"] and has_same_arguments

@@ -1,4 +1,7 @@
-"""Copy the tensors that a source offers while it keeps using them (see `source/offer.py`)."""
+"""Download tensors from a peer that is still using them.
+
+The set of tensors that a peer serves in this way is called its offer. `source/offer.py` has the serving side.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ from transport.state.pieces import Part, pieces_of
 
 
 class OfferFetch(Fetch):
-    """One copy of a source's offer. `HTTPTransport.fetch_offer` describes the arguments."""
+    """One download of the tensors that a peer serves while it keeps using them.
+
+    `HTTPTransport.fetch_offer` describes the arguments.
+    """
 
     def __init__(
         self,
@@ -32,7 +38,11 @@ class OfferFetch(Fetch):
         self._into, self._before_write, self._unless = into, before_write, unless
 
     def run(self) -> tuple[str, list[str]]:
-        """Copy the offer, and return its id and the names of the tensors that now equal the source's."""
+        """Download the parts of the offered tensors that differ from the local tensors.
+
+        Return two values: the id of the peer's offer, and the names of the local tensors that now equal the
+        peer's tensors.
+        """
         try:
             manifest = self.open()
             memories: list[torch.Tensor | None] = [None] * len(manifest.blocks)
@@ -57,7 +67,11 @@ class OfferFetch(Fetch):
         return manifest.etag, names
 
     def _raise_if_hopeless(self) -> None:
-        """Also give up on a source that is silent, because no caller depends on an offer."""
+        """Raise an error if the download should be abandoned.
+
+        In addition to the checks of the base class, this method gives up as soon as the peer has stalled
+        once. The download only saves time later, so it is not worth waiting for.
+        """
         super()._raise_if_hopeless()
         (source,) = self.sources
         if source.total_stalls:

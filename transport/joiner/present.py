@@ -1,8 +1,12 @@
-"""Find the pieces of a state that the joiner's tensors already hold, so that only the others are fetched.
+"""Find out which parts of a state the receiver already has, so that it downloads only the rest.
 
-The joiner first compares a few bytes of every large piece with a source. That rules out nearly all trained
-tensors without hashing them. Both sides then hash the remaining pieces at the same time. A piece counts as
-present only if the checksums of its whole content are equal.
+The tensors are compared in pieces, in two passes:
+
+1. The receiver compares a few bytes of every large piece with the sender's bytes. This quick test is called a
+   probe. It rules out nearly all trained tensors without hashing them.
+2. The receiver and the sender hash the remaining pieces at the same time.
+
+A piece is left out of the download only if the checksums of its whole content are equal.
 """
 
 from __future__ import annotations
@@ -28,13 +32,20 @@ logger = logging.getLogger(__name__)
 
 POLL_S: Final = 0.1
 SMALL: Final = 128 << 10
-"""The size in bytes up to which a piece is hashed without a probe, which would take as long."""
+"""A piece of at most this many bytes is hashed in full right away.
+
+Larger pieces first get a quick comparison of a few bytes. For a small piece, that would take as long as
+hashing.
+"""
 PUBLISH_S: Final = 1.0
-"""How many seconds a source may take to publish the state before the next source is asked."""
+"""How many seconds to wait for a peer to make the state available, before asking the next peer."""
 
 
 class Comparison:
-    """A comparison of local memory with the state that a fetch has found. It runs before any data is sent."""
+    """Compares the local tensors with the state that is about to be downloaded.
+
+    The comparison runs before any tensor data is sent. Pieces that are already equal need not be downloaded.
+    """
 
     def __init__(
         self,
@@ -46,8 +57,10 @@ class Comparison:
     ) -> None:
         """Prepare the comparison.
 
-        `memories` has the local memory of each block as a flat uint8 tensor, or None if the block does not
-        exist here. `check` is called regularly, and raises if the fetch must end.
+        `memories` has one entry for each block of the state. A block is usually one tensor. The entry is the
+        local memory as a flat uint8 tensor, or None if this process has no such block.
+
+        `check` is called regularly. It raises an error if the download must end.
         """
         assert context.manifest is not None
         self._context, self._pieces, self._memories, self._check = context, pieces, memories, check
@@ -85,7 +98,12 @@ class Comparison:
         return self._hash(piece)
 
     def _equal(self, chosen: list[bool], *, probes: bool) -> list[bool]:
-        """Compare the chosen pieces. A piece whose checksum no source has sent counts as different."""
+        """Return for each piece whether its local checksum equals the sender's checksum.
+
+        Only the pieces that are marked in `chosen` are compared. With `probes`, the checksums cover only a
+        few bytes of each piece. The result is False for a piece that was not chosen, and for a piece whose
+        checksum did not arrive.
+        """
         context, numbers = self._context, [number for number, flag in enumerate(chosen) if flag]
         if not numbers:
             return chosen
@@ -116,7 +134,11 @@ class Comparison:
         return equal
 
     def _ask_sources(self, probes: bool, choice: str, numbers: list[int]) -> list[bytes]:
-        """Get the checksums from the source that sent the manifest, or from the others if it fails."""
+        """Download the checksums of the chosen pieces.
+
+        The peer that sent the manifest, the state's table of contents, is asked first. If that peer fails,
+        the other peers are asked for the remaining checksums.
+        """
         context = self._context
         found: list[bytes] = []
         for source in sorted(context.sources, key=lambda source: source is not context.reference):
@@ -130,7 +152,11 @@ class Comparison:
         return found
 
     def _ask(self, source: Source, probes: bool, choice: str, rest: list[int]) -> Iterator[list[bytes]]:
-        """Yield the checksums in batches. A source answers with as many as it can compute in a moment."""
+        """Request the checksums of the pieces in `rest` from one peer, and yield them in batches.
+
+        Each reply has only as many checksums as the peer can compute quickly. The request is repeated until
+        all have arrived.
+        """
         context = self._context
         link, headers = context.new_link(source), {"If-Match": f'"{context.etag}"'}
         try:
@@ -146,7 +172,11 @@ class Comparison:
             context.drop_link(link)
 
     def _query(self, probes: bool, choice: str, rest: list[int]) -> str:
-        """Return the request for the next checksums. When resharding, it names slices instead of pieces."""
+        """Return the path and query of the HTTP request for the next checksums.
+
+        The request normally identifies pieces by their numbers. If the sender shards its tensors differently,
+        the request identifies slices of tensors instead.
+        """
         selection = self._context.selection
         if selection is None:
             return f"{'probes' if probes else 'pieces'}?of={choice}&first={rest[0]}"

@@ -1,8 +1,11 @@
-"""Serve tensors that the owner keeps using, so that a joiner can copy them ahead of a real transfer.
+"""Let other processes download tensors that this process is still using.
 
-Such a set of tensors is called an offer. Unlike a published state, an offer promises nothing: its tensors may
-change or disappear at any time. A joiner must therefore fetch a published state afterwards, which compares
-checksums and replaces whatever is out of date.
+Such a set of tensors is called an offer. A replica that is about to join copies the offer early, so that the
+real state transfer has less to send.
+
+The offered tensors may change or disappear at any time, so the copy may be wrong. The joining replica must
+therefore still fetch a published state afterwards. That fetch compares checksums, and replaces whatever is
+out of date.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from transport.source.publication import Publication
 from transport.state.manifest import Block, TensorEntry, describe, find
 
 OFFER: Final = "~ahead"
-"""The version under which every transport serves its offer."""
+"""The reserved version name that a client requests to get the offered tensors instead of a state."""
 
 
 class Offered(Protocol):
@@ -33,11 +36,18 @@ class Offered(Protocol):
         """Yield copies of bytes `low` to `high`. Raise `OSError` if the tensor no longer exists."""
 
     def checksums(self, chunk: int) -> Sequence[bytes] | None:
-        """Return the checksums of the tensor's pieces if they are known; see `Known`."""
+        """Return one checksum for every `chunk` bytes of the tensor, or None if they are not cached.
+
+        See `Known` in `state/pieces.py`.
+        """
 
 
 def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
-    """Describe an offer as a dict of flat uint8 tensors. Every call gives a different `etag`."""
+    """Wrap the offered tensors in a `Publication`, so that the server can send them like a state.
+
+    That state is a dict of flat uint8 tensors. Every call creates a new random `etag`, by which clients can
+    tell that the offer was replaced.
+    """
     offered = list(tensors.values())
     sizes = [tensor.nbytes for tensor in offered]
     blocks = list(map(Block, accumulate(sizes, initial=0), sizes))

@@ -1,9 +1,13 @@
 """Split a state's tensors into pieces that can be compared and sent separately.
 
-Chunks run across tensor boundaries, so one small trained tensor changes the checksum of the frozen tensors
-around it. A piece never crosses a boundary: it is a whole block (usually one tensor), or at most one chunk's
-worth of a larger block. A `Part` is a choice of pieces, which is sent like a state of its own. This module
-uses no sockets.
+A state is normally sent in chunks of a fixed size, and one chunk may contain several tensors. Chunks are
+therefore a poor way to find unchanged data. One small trained tensor changes the checksum of its whole chunk,
+even if the other tensors in the chunk are frozen.
+
+A piece always lies within one block of memory, which is usually one tensor. A block that fits into a chunk is
+a single piece. A larger block is split into pieces of at most the chunk size.
+
+A `Part` is a selection of pieces. It is sent as if it were a complete state. This module uses no sockets.
 """
 
 from __future__ import annotations
@@ -22,20 +26,26 @@ import xxhash
 from transport.state.manifest import Block, Manifest, find
 
 MAX_PIECES: Final = 1 << 16
-"""The largest number of pieces that are compared. A request names its pieces with one bit each."""
+"""A state with more pieces than this is not compared with the receiver's tensors.
+
+The limit bounds the size of a request, which contains one bit for every piece.
+"""
 PROBE: Final = 64
-"""The number of bytes of a piece that are compared before the whole piece is hashed."""
+"""The size in bytes of the sample that is compared first. If the samples differ, the piece is not hashed."""
 
 Known = Callable[[torch.Tensor, int], Sequence[bytes] | None]
-"""A function that returns the checksums of a tensor's pieces without reading the tensor, or None.
+"""The type of a function that looks up a tensor's cached checksums, one for each piece.
 
-The arguments are the tensor's memory as a flat uint8 tensor, and the size of a piece. The function must
-return None unless it is certain that the checksums describe the current content.
+The arguments are the tensor's memory as a flat uint8 tensor, and the size of a piece. The function does not
+read the tensor. It must return None unless it is certain that the checksums describe the current content.
 """
 
 
 class Piece(NamedTuple):
-    """The bytes `low` to `high` of the block with the index `block`."""
+    """A byte range, from `low` to `high`, within one block of a state.
+
+    A block is usually the memory of one tensor. `block` is its index in the manifest.
+    """
 
     block: int
     low: int
@@ -47,13 +57,13 @@ class Piece(NamedTuple):
         return self.high - self.low
 
     def probe(self) -> Piece:
-        """Return a few bytes from the middle of the piece."""
+        """Return a small range from the middle of this piece, for a quick first comparison."""
         low = self.low + max(0, self.nbytes - PROBE) // 2
         return Piece(self.block, low, min(self.high, low + PROBE))
 
 
 def pieces_of(manifest: Manifest) -> list[Piece]:
-    """Return all pieces of a state, in the order of its data section."""
+    """Split a state into pieces, and return them in the order in which their bytes are sent."""
     return [
         Piece(number, low, min(block.nbytes, low + manifest.chunk))
         for number, block in enumerate(manifest.blocks)
@@ -62,7 +72,7 @@ def pieces_of(manifest: Manifest) -> list[Piece]:
 
 
 def dump_choice(chosen: Sequence[bool]) -> str:
-    """Encode one flag per piece as a value for a URL's query."""
+    """Encode which pieces are selected as text for a URL. The text has one bit per piece, in base64."""
     return base64.urlsafe_b64encode(np.packbits(np.array(chosen, np.bool_)).tobytes()).decode()
 
 
@@ -79,7 +89,11 @@ def parse_choice(text: str, count: int) -> list[bool]:
 
 
 class Part:
-    """Some pieces of a state, concatenated. The source and the joiner build equal parts from one choice."""
+    """The selected pieces of a state, joined into one sequence of bytes.
+
+    The sender and the receiver each build a `Part` from the same selection. They therefore agree on the
+    position of every piece.
+    """
 
     def __init__(self, whole: Manifest, pieces: Sequence[Piece], chosen: Sequence[bool]) -> None:
         self.choice = dump_choice(chosen)
@@ -95,9 +109,16 @@ class Part:
             tree=None,
             hashes=None,
         )
-        """The description of the part, with one block per piece and no tensors."""
+        """A manifest that describes the selected pieces as if they were a complete state.
+
+        It lists one block for each piece, and no tensors.
+        """
 
     def spans(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """Yield the byte ranges of the whole state that make up bytes `start` to `end` of the part."""
+        """Translate a byte range of this part into byte ranges of the whole state.
+
+        The selected pieces need not be adjacent in the state, so the range from `start` to `end` may yield
+        several ranges.
+        """
         for number, low, high in find(self.manifest.blocks, start, end):
             yield self._starts[number] + low, self._starts[number] + high

@@ -1,6 +1,7 @@
-"""Keep large tensors that training does not change, such as a frozen base model, out of every pause.
+"""Avoid pausing training to copy or hash large tensors that never change, such as a frozen base model.
 
-`survey.py` finds such tensors and offers them to joining replicas, and `copy_ahead.py` copies them on a
-joining replica. `checksums.py` remembers their checksums for as long as `writes.py` shows that nothing has
-written to their memory.
+- `survey.py` finds such tensors on a training replica, and lets new replicas download them.
+- `copy_ahead.py` downloads them on a new replica, before that replica joins.
+- `checksums.py` caches their checksums.
+- `writes.py` detects writes to their memory. A write makes the cached checksums invalid.
 """

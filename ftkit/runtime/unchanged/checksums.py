@@ -1,10 +1,12 @@
-"""Remember the checksums of tensors in host memory for as long as nothing writes to them.
+"""Cache the checksums of CPU tensors for as long as nothing writes to the tensors.
 
-A checksum is computed in the background, after the kernel has started to watch the tensor's pages. Each use
-first asks the kernel whether a page has been written since (I14). If one has, the caller gets no checksum and
-reads the tensor itself. Neither `requires_grad` nor torch's version counters play a part.
+First, the kernel is asked to record writes to a tensor's memory pages. Then a background thread computes the
+checksums. Every lookup asks the kernel whether a page has been written since then (invariant I14 in
+ARCHITECTURE.md). After a write, the lookup returns nothing, and the caller must read the tensor itself. The
+cache does not rely on `requires_grad` or on torch's version counters.
 
-A bit that flips in hardware is no write, so `reread` checks the remembered sums against the memory.
+The kernel does not notice a bit that flips because of a hardware fault. `reread` therefore compares the
+cached checksums with the memory.
 """
 
 from __future__ import annotations
@@ -25,20 +27,30 @@ from ftkit.runtime.unchanged.writes import WriteWatch, inner_pages, shared_mappi
 from transport.state.manifest import DEFAULT_CHUNK, checksum
 
 REST = 3
-"""How many times as long as it has worked `reread` pauses, so that it takes a quarter of a core at most."""
+"""After each bit of work, `reread` sleeps this many times as long as the work took.
+
+With a value of 3, it uses at most a quarter of a CPU core.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
     region: Region
     edges: bytes
-    """The bytes before the first and after the last whole page. Other objects share those two pages."""
+    """A copy of the bytes at both ends of the tensor that do not fill a whole memory page.
+
+    Other objects share those two pages, so a write to the pages says nothing about the tensor. A lookup
+    compares these bytes directly instead.
+    """
     pieces: tuple[bytes, ...]
-    """The transport's checksum of each piece."""
+    """One checksum for each piece of the tensor. A state transfer compares tensors in such pieces."""
     total: int
-    """The sum that `ftkit.runtime.digest` would compute."""
+    """The sum of the tensor's memory as 8-byte integers.
+
+    `ftkit.runtime.digest` uses this sum to check that all replicas have equal weights.
+    """
     later: list[int] = field(default_factory=list, compare=False)
-    """The result that `remember` has stored, if any."""
+    """The value that `Checksums.remember` has cached for this tensor. The list is empty until then."""
 
 
 class Checksums:
@@ -49,27 +61,38 @@ class Checksums:
         self._entries: dict[tuple[torch.device, int, int], _Entry] = {}
         self._closed = threading.Event()
         self.has_served_digest = False
-        """Whether a digest has used a remembered sum since `reread` last started."""
+        """Whether the check for diverged replicas has used a cached sum since `reread` last started.
+
+        If so, `reread` should run again to verify that the cache still matches the memory.
+        """
 
     @cached_property
     def _watch(self) -> WriteWatch:
         return WriteWatch()
 
     def pieces(self, memory: torch.Tensor, piece_bytes: int) -> Sequence[bytes] | None:
-        """Return the checksums of a contiguous tensor's pieces, or None if the tensor must be read."""
+        """Return the cached checksums of a contiguous tensor, one for every `piece_bytes` bytes.
+
+        Return None if the cache has no valid checksums. The caller must then hash the tensor itself.
+        """
         entry = self._current(memory) if piece_bytes == self._piece_bytes else None
         return None if entry is None else entry.pieces
 
     def total(self, tensor: torch.Tensor) -> int | None:
-        """Return the sum of a tensor's memory as 8-byte integers, or None if the tensor must be read."""
+        """Return the cached sum of a tensor's memory, read as 8-byte integers.
+
+        Return None if the cache has no valid sum. The caller must then compute the sum itself.
+        """
         entry = self._current(tensor)
         self.has_served_digest |= entry is not None
         return None if entry is None else entry.total
 
     def remember(self, tensor: torch.Tensor, compute: Callable[[torch.Tensor], int]) -> int:
-        """Return `compute(tensor)`, which is computed only once while the tensor has remembered checksums.
+        """Return `compute(tensor)`, from the cache if possible.
 
-        All calls must pass the same function, and the tensor must not change during the call.
+        The result is cached only for a tensor whose checksums are cached, and it expires with those
+        checksums. Only one result is stored per tensor, so all calls must pass the same function. The tensor
+        must not change during the call.
         """
         entry = self._current(tensor)
         if entry is None:
@@ -99,16 +122,21 @@ class Checksums:
         return region.key in self._entries
 
     def likely(self, region: Region) -> Sequence[bytes] | None:
-        """Like `pieces`, but ignore the first and the last page, so that no memory has to be read."""
+        """Return a tensor's cached checksums if they are probably still valid, and otherwise None.
+
+        Unlike `pieces`, this method does not read the tensor's memory. It can therefore miss a write to
+        either end of the tensor, where the tensor fills only part of a memory page.
+        """
         entry = self._unwritten(region.key)
         return None if entry is None else entry.pieces
 
     def learn(
         self, regions: Iterable[Region], again: Iterable[Region] = (), stop: Callable[[], bool] = bool
     ) -> None:
-        """Remember the checksums of exactly these regions, and hash those that are new or were written.
+        """Fill the cache with the checksums of `regions`, and drop all other entries.
 
-        The regions in `again` are hashed in any case. The method returns early once `stop` returns True.
+        A region is hashed only if it has no entry yet or has been written to. The regions in `again` are
+        hashed even if their entries look valid. The method returns early once `stop` returns True.
         """
         wanted = _without_overlaps(region for region in regions if region.device.type == "cpu")
         keys = {region.key for region in wanted} - {region.key for region in again}
@@ -168,7 +196,11 @@ def _edges(region: Region) -> tuple[tuple[int, int], tuple[int, int]]:
 
 
 def _without_overlaps(regions: Iterable[Region]) -> list[Region]:
-    """Drop regions that overlap another, because watching one anew would hide writes to the other."""
+    """Return a subset of the regions in which no two regions overlap.
+
+    Before a region is hashed, the kernel's record of writes to its pages is cleared. If a second region
+    shared those pages, its outdated checksums would look valid again.
+    """
     kept: list[Region] = []
     for region in sorted(regions, key=lambda region: (region.address, -region.nbytes)):
         if not kept or region.address >= kept[-1].address + kept[-1].nbytes:

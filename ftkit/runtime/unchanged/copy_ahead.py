@@ -1,8 +1,11 @@
-"""Copy the tensors that do not change from a training replica, before this replica requests a quorum.
+"""Let a new replica download the tensors that do not change, before it asks to join the job.
 
-The other replicas keep training meanwhile. The heal that follows compares checksums and sends whatever is
-still missing or has changed, so a copy that fails or is out of date only costs time. A spare repeats the copy
-whenever the set of unchanged tensors, or their content, changes.
+The other replicas keep training during the download. When the new replica then joins, it receives the current
+state from a peer. That transfer compares checksums, and sends only what is missing or has changed. A download
+that fails or is out of date therefore costs only time.
+
+A spare replica may wait for a long time before it joins. It updates its copy whenever the peer offers other
+tensors or other content.
 """
 
 from __future__ import annotations
@@ -37,11 +40,17 @@ ANSWER_S = 2.0
 """How many seconds the keeper may take to say which replicas are training."""
 
 REFRESH_S = 2.0
-"""The seconds between two checks of whether the copy of a waiting replica is still current."""
+"""The seconds between two checks of whether the copied tensors are out of date.
+
+The checks run while this replica waits to join.
+"""
 
 
 class CopyAhead:
-    """Prepares one rank of a new replica for its first heal."""
+    """Downloads the tensors that do not change to one rank of a new replica.
+
+    Less data then remains to be sent when the replica joins and the other replicas have to wait.
+    """
 
     def __init__(
         self,
@@ -58,16 +67,23 @@ class CopyAhead:
         self._keeper, self._mailbox, self._progress, self.record = keeper, mailbox, progress, record
         self._stopping = self._is_prepared = False
         self._source = self._copied = ""
-        """The replica that was last asked, and the id of its offer if that was copied completely."""
+        """`_source` is the id of the replica that was last chosen to copy from.
+
+        `_copied` identifies the set of tensors (the offer) that was last copied completely. The same offer is
+        not copied twice.
+        """
         self._failures = 0
         self.source_seen_at = -math.inf
         """The monotonic time at which a replica with the current state last answered."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Copy the unchanged tensors, and then keep them current for the duration of the `with` block.
+        """Copy the tensors that do not change, and then enter the `with` block.
 
-        This does nothing on a replica that has been in a quorum, because its state may be needed.
+        While the block runs, a background thread keeps the copies up to date.
+
+        Nothing is copied on a replica that has already been in a quorum. Copying overwrites the replica's
+        tensors, and the job may still need their values.
         """
         survey, rank, mailbox = self._survey, self._rank, self._mailbox
         if survey is not None:
@@ -112,7 +128,11 @@ class CopyAhead:
         self._mailbox.wake()
 
     def _copy(self, survey: Survey) -> bool:
-        """Bring the unchanged tensors up to date. Return False if it is worth trying again."""
+        """Make one attempt to copy the unchanged tensors from a training replica.
+
+        Return False if the transfer has failed, so that the caller can try again. Return True if it has
+        succeeded, or if there is no replica to copy from.
+        """
         source = self._choose_source()
         if source is None:
             return True
@@ -149,7 +169,11 @@ class CopyAhead:
         return True
 
     def _choose_source(self) -> msg.Source | None:
-        """Ask the keeper for a training replica. Keep to one replica until a copy from it fails."""
+        """Choose the replica to copy from, or return None if no replica is suitable.
+
+        The keeper process lists the replicas that are training. The previous choice is kept while it is on
+        that list, unless a copy from it fails.
+        """
         mailbox = self._mailbox
         mailbox.sources = None
         self._keeper.send(msg.AskSources())

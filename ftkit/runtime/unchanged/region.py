@@ -1,4 +1,8 @@
-"""Refer to a tensor's memory without keeping it alive, and read it while the script may change or free it."""
+"""Weak references to the memory of tensors.
+
+A weak reference does not stop the script from freeing a tensor. A background thread can read the memory
+through the reference, even while the script changes or frees the tensor.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,10 @@ from transport.state.staging import PIECE, read_device
 from transport.state.tensors import is_gapless, num_elements_spanned
 
 MIN_BYTES = 1 << 16
-"""The size below which a tensor is simply read whenever its checksum is needed."""
+"""Tensors with fewer bytes than this are not tracked.
+
+Their checksums are not cached, but computed whenever they are needed.
+"""
 
 _SAMPLES = 64
 
@@ -32,7 +39,11 @@ class Region:
 
     @classmethod
     def of(cls, tensor: torch.Tensor) -> Region | None:
-        """Return the memory of a plain tensor, or None if the tensor is small or has gaps."""
+        """Return the region that a plain tensor occupies.
+
+        Return None if the tensor is smaller than `MIN_BYTES`. Also return None if its elements have gaps
+        between them, as in `tensor[::2]`.
+        """
         if tensor.nbytes < MIN_BYTES or not is_gapless(tensor.shape, tensor.stride()):
             return None
         size = tensor.dtype.itemsize
@@ -65,14 +76,19 @@ class Region:
         return empty.set_(storage, self.offset, (self.nbytes,), (1,))
 
     def sample(self) -> bytes:
-        """Return a few bytes from all over the memory. Call this on the training thread."""
+        """Return about 64 bytes, taken at even intervals across the tensor.
+
+        Comparing two samples is a cheap way to guess whether the tensor has changed. Call this method on the
+        training thread.
+        """
         memory = self.memory()
         return b"" if memory is None else bytes(memory[:: self.nbytes // _SAMPLES | 1].tolist())
 
     def read(self, low: int, high: int, buffer: memoryview | None = None) -> Iterator[memoryview]:
-        """Yield copies of bytes `low` to `high`, each of which is valid until the next is requested.
+        """Read the bytes from offset `low` to offset `high`, and yield them in consecutive parts.
 
-        Any thread may call this method. Raise `OSError` if the memory no longer exists.
+        Each part is a copy, which the next part may overwrite. Any thread may call this method. It raises
+        `OSError` if the memory no longer exists.
         """
         storage = self._storage()  # this reference keeps the storage alive
         memory = None if self.device.type == "cpu" else self.memory()

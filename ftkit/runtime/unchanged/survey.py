@@ -1,8 +1,11 @@
-"""Find the large tensors that training does not change, and offer them to replicas that want to join.
+"""Find the large tensors that training does not change, and let new replicas download them.
 
-The survey runs on the training thread after a step, but it only compares a few bytes of each tensor with
-those of the previous survey. A background thread then hashes the tensors that look unchanged. A wrong guess
-costs time and nothing else, because a heal compares complete checksums.
+The search is called a survey. It runs on the training thread after a step, so it has to be cheap. It takes a
+few bytes from each tensor, and compares them with the bytes from the previous survey. A background thread
+then hashes the tensors that look unchanged.
+
+A tensor may look unchanged although it has changed. That mistake costs only time, because a replica that
+joins compares the checksums of whole tensors.
 """
 
 from __future__ import annotations
@@ -27,26 +30,38 @@ from transport.state.tree import flatten
 logger = logging.getLogger(__name__)
 
 MIN_TOTAL = 16 << 20
-"""The size in bytes that a rank's large tensors must have together. Less is not worth copying ahead."""
+"""The smallest total size of a rank's large tensors, in bytes, for which they are tracked.
+
+A smaller amount is not worth copying before a replica joins.
+"""
 
 SURVEY_S = 10.0
-"""The seconds between two surveys. The first two follow the first two steps."""
+"""The seconds between two searches for unchanged tensors.
+
+At the start of training there is no such pause: a search runs after each of the first two steps.
+"""
 
 
 @dataclass(slots=True)
 class _Candidate:
-    """What the surveys have seen of one tensor."""
+    """The history of one tensor that may be unchanged.
+
+    `sample` has a few of the tensor's bytes from an earlier check.
+    """
 
     sample: bytes = b""
     surprises: int = 0
-    """How often the tensor was written to although its sample looked unchanged."""
+    """How often the tensor looked unchanged and was hashed, but was then written to."""
     skips: int = 0
-    """The number of surveys for which the tensor still counts as changing after a surprise."""
+    """For how many more checks the tensor is treated as changing, even if it looks unchanged.
+
+    The wait grows with `surprises`. A tensor that changes now and then is therefore not hashed over and over.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class _Offered:
-    """A tensor that the transport serves while training continues."""
+    """An unchanged tensor that new replicas can download while this replica keeps training."""
 
     region: Region
     known: Checksums
@@ -70,9 +85,13 @@ class Survey:
         self.checksums = state.checksums = Checksums(transport.chunk_bytes)
         transport.known = self.checksums.pieces
         self.regions: dict[str, Region] = {}
-        """The large tensors of the state that was last saved, by name."""
+        """The memory of each large tensor in the training state, by the tensor's name."""
         self.frozen: list[Region] = []
-        """The large parameters that required no gradient at the start. The state may not include them."""
+        """The large parameters that had `requires_grad=False` at the start.
+
+        They are listed separately from `regions`, because the script may leave them out of the state that it
+        saves.
+        """
         self._has_saved = False
         self._candidates: dict[object, _Candidate] = {}
         self._offered: dict[str, object] = {}
@@ -80,7 +99,10 @@ class Survey:
         self._thread: threading.Thread | None = None
 
     def begin(self) -> None:
-        """Find out which tensors the state has. All ranks call this before they first request a quorum."""
+        """Collect the training state once, to find its large tensors.
+
+        Every rank calls this method before it first asks to join the job.
+        """
         if self._has_saved or self._state.beside_training:  # local training does not pause for a heal
             return
         self._has_saved = True
@@ -91,7 +113,11 @@ class Survey:
             logger.debug("could not save the state before joining, so nothing is copied ahead: %r", error)
 
     def saved(self, state: object) -> None:
-        """Take the tensors from a state that was just saved, if the script has replaced earlier ones."""
+        """Update `regions` from a training state that was just saved.
+
+        This happens only if a known tensor has been freed or moved, for example because the script has
+        replaced it.
+        """
         if not all(region.exists for region in self.regions.values()):
             self._note(state)
 
@@ -139,7 +165,11 @@ class Survey:
             self._start(partial(self.checksums.learn, unchanged.values(), written))
 
     def _without_gradients(self) -> list[Region]:
-        """Return the large tensors of the state and of the models, except parameters that are in training."""
+        """Return the large tensors that may be unchanged.
+
+        These are the tensors in the training state and the parameters of the models. A parameter that has a
+        gradient is being trained, so it is left out.
+        """
         found = {region.key: region for region in self.regions.values() if region.exists}
         trained = set()
         for parameter, region in self._parameters():
@@ -155,7 +185,11 @@ class Survey:
                     yield parameter, region
 
     def _offer(self, regions: dict[str, Region], *, anew: bool) -> None:
-        """Replace the offer if it has changed. That makes spares compare their copies again."""
+        """Tell the transport which tensors new replicas may download.
+
+        Each update makes waiting spare replicas compare their copies again, so an identical list is not sent
+        twice. `anew` forces an update. It is set when a tensor that looked unchanged has been written to.
+        """
         names = {region.key: name for name, region in reversed(regions.items())}  # tied weights count once
         offered: dict[str, object] = {name: key for key, name in names.items()}
         if anew or offered != self._offered:

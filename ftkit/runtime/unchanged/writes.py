@@ -33,13 +33,19 @@ _CHECK_WPASYNC, _PAGE_IS_WRITTEN = 2, 2
 
 
 def inner_pages(address: int, nbytes: int) -> tuple[int, int]:
-    """Return the start and end address of the whole pages within a range, which may be none."""
+    """Return the start and end address of the memory pages that lie completely inside a range.
+
+    If the range contains no whole page, the two addresses are equal.
+    """
     start = min(-(-address // mmap.PAGESIZE) * mmap.PAGESIZE, address + nbytes)
     return start, max(start, (address + nbytes) // mmap.PAGESIZE * mmap.PAGESIZE)
 
 
 def shared_mappings() -> list[tuple[int, int]]:
-    """Return the address ranges that other processes or devices may write to without a trace here."""
+    """Return the address ranges of this process's shared memory mappings.
+
+    Another process or a device can write to such memory. `WriteWatch` would not detect those writes.
+    """
     lines = (line.split(None, 2) for line in Path("/proc/self/maps").read_bytes().splitlines())
     places = (place.partition(b"-") for place, permissions, _ in lines if permissions.endswith(b"s"))
     return [(int(start, 16), int(end, 16)) for start, _, end in places]
@@ -81,7 +87,10 @@ class WriteWatch:
         return self._faults >= 0
 
     def start(self, start: int, end: int) -> bool:
-        """Forget earlier writes to these pages, and record later ones. Return False if that is impossible."""
+        """Start recording writes to the pages between two addresses.
+
+        Earlier writes to these pages are forgotten. Return False if the pages cannot be watched.
+        """
         try:
             with self._lock:
                 faults = os.dup(self._faults)  # protecting is slow, and must not block a scan
@@ -97,7 +106,11 @@ class WriteWatch:
         return True
 
     def is_written(self, start: int, end: int) -> bool:
-        """Return False only if no page has been written since `start` was called for it."""
+        """Return whether the pages between two addresses may have been written to.
+
+        Only writes since the call of the `start` method for those pages count. If the kernel cannot tell, the
+        result is True.
+        """
         found = (ctypes.c_uint64 * 3)()
         where = (start, end, 0, ctypes.addressof(found), 1, 1)  # stop at the first written page
         masks = (0, _PAGE_IS_WRITTEN, 0, _PAGE_IS_WRITTEN)
