@@ -48,15 +48,19 @@ def terminate(process: subprocess.Popen[str]) -> None:
 def kill(process: subprocess.Popen[str]) -> None:
     """Send SIGKILL to the rank and to the other processes in its POSIX process group.
 
-    Call this function before the rank is reaped. Until then, the system cannot give the group's id to an
-    unrelated process.
+    Call this function before `process.wait()`. The id of the process group is the rank's process id. After
+    `wait()`, the system may give that id to an unrelated process.
     """
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
 
 
 def exited(ranks: Container[int]) -> Iterator[int]:
-    """Yield the process id of each rank that has exited. The caller must reap it before the next one."""
+    """Yield the process id of each rank that has exited.
+
+    `ranks` holds the process ids of the ranks. The caller must call `wait()` on each yielded process before
+    continuing the iteration. Otherwise the same id is yielded again.
+    """
     with contextlib.suppress(ChildProcessError):  # No child process is left.
         while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             if ended.si_pid in ranks:
@@ -67,7 +71,10 @@ def exited(ranks: Container[int]) -> Iterator[int]:
 
 @contextlib.contextmanager
 def stop_signals(received: list[signal.Signals]) -> Iterator[None]:
-    """Append each SIGTERM, SIGINT and SIGHUP to `received`. Use this function on the main thread."""
+    """Catch SIGTERM, SIGINT and SIGHUP within the `with` block, and append the signals to `received`.
+
+    Call this function on the main thread, because Python installs signal handlers only there.
+    """
     last = -SAME_S
 
     def note(number: int, _frame: object) -> None:

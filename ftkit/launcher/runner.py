@@ -1,4 +1,7 @@
-"""Run one node's ranks of a replica group once, in a loop that feeds events to the state machine in `node`.
+"""Start and watch the ranks that one node contributes to a replica group.
+
+The ranks run once and are not restarted here. A loop reports events, such as the exit of a rank, to the state
+machine in the module `node`. The state machine decides what to do, and the loop does it.
 
 The ranks write directly to this process's standard output and error, which the scheduler collects.
 """
@@ -37,7 +40,11 @@ class Runner:
         guardian: Guardian,
         say: Callable[[str], None],
     ) -> None:
-        """Prepare the run. `environment` returns the variables for a local rank and a rendezvous port."""
+        """Prepare the run, without starting any rank yet.
+
+        `environment(local_rank, port)` returns the environment variables of one rank. `port` is the port on
+        which the ranks of the group find each other.
+        """
         self._argv = argv
         self._environment = environment
         self._name = name
@@ -52,7 +59,7 @@ class Runner:
         self._waits: set[str] = set()
         """The messages about missing nodes that the user has already seen."""
         self._ranks: dict[int, tuple[int, subprocess.Popen[str]]] = {}
-        """The rank and the process of each running process id."""
+        """The running ranks. The key is a process id, and the value is the rank number and the process."""
 
     def run(self) -> int:
         """Run until the whole group has exited, and return its exit code. Call this on the main thread."""
@@ -98,7 +105,10 @@ class Runner:
             self._carry_out([f"received {number.name}", *self._machine.stop(time.monotonic())])
 
     def _hear(self, now: float) -> None:
-        """Read the status messages of the group's keeper, and say what the group is waiting for."""
+        """Read the replica group's status messages, and tell the user what the group is waiting for.
+
+        The messages come from the keeper, which is the helper process that talks to etcd for the group.
+        """
         machine, standing = self._machine, self._standing
         for news in self._hearing.read():
             self._carry_out(standing.hear(news, now))

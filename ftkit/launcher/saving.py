@@ -15,7 +15,7 @@ class Saving:
         self._failed_step: int | None = None
 
     def hear(self, news: Saved) -> None:
-        """Process one report."""
+        """Record a replica group's report that a checkpoint was saved or could not be saved."""
         self._is_on = True
         if news.error:
             self._error, self._failed_step = news.error, news.failed_step
@@ -25,7 +25,10 @@ class Saving:
                 self._error, self._failed_step = "", None
 
     def has_failed(self, step: int) -> bool:
-        """Return whether a group has tried to save `step`, and no group here has succeeded."""
+        """Return whether saving the checkpoint of `step` has failed.
+
+        The result is False if another replica group of this launcher has saved that step.
+        """
         return self._failed_step == step != self._step
 
     def after_loss(self) -> str:
@@ -40,9 +43,10 @@ class Saving:
         return "training resumes from the newest checkpoint"
 
     def at_end(self, step: int, unit: str, *, is_complete: bool) -> list[str]:
-        """Return the lines that say whether the last committed step is stored.
+        """Return the closing messages that tell the user whether a checkpoint holds `step`.
 
-        `is_complete` means that the groups have ended on their own, and not because they were asked to.
+        `step` is the last step that the job has completed. `is_complete` is True if the replica groups ended
+        by themselves. It is False if they were asked to stop.
         """
         if not self._is_on:
             advice = "ftkit has written no checkpoint, because checkpoint_dir (--checkpoint-dir) is not set"

@@ -1,6 +1,8 @@
-"""Keep a standby process for each rank, so that a restart does not have to import torch again.
+"""Keep a spare process for each rank, so that a restart does not have to import torch again.
 
-A standby runs `standby_rank.py`. It is started while its group trains, so that its imports delay no join.
+The spare process is called a standby. It runs `standby_rank.py`, which imports torch and then waits. The
+launcher starts the standbys only when the replica group is already training. Their imports therefore do not
+slow down the group's own start.
 """
 
 from __future__ import annotations
@@ -25,11 +27,18 @@ class Standbys:
         self._waiting: dict[int, subprocess.Popen[str]] = {}
         """The standbys by rank."""
         self._num_ranks = 0
-        """The size of the group for which standbys were started since the last restart, or 0."""
+        """The number of ranks that the replica group had when its standbys were started.
+
+        The value is 0 if no standbys were started since the group's last restart.
+        """
 
     @property
     def are_due(self) -> bool:
-        """Whether standbys are wanted, and none was started since the group's last start."""
+        """Whether the launcher still has to start the standbys.
+
+        The value is True if the user has enabled standbys, and none was started since the replica group last
+        started.
+        """
         return self._spec.standby is not None and not self._num_ranks
 
     def start(self, environments: Sequence[Mapping[str, str]]) -> list[str]:
@@ -58,7 +67,11 @@ class Standbys:
         return messages
 
     def release(self, environments: Sequence[Mapping[str, str]]) -> dict[int, subprocess.Popen[str]]:
-        """Let the standbys run the script, and return them by rank. The caller starts any other ranks."""
+        """Tell the standbys to run the training script, and return their processes by rank.
+
+        A rank without a usable standby is missing from the result. The caller must start a new process for
+        such a rank.
+        """
         released = {}
         # If the group has lost a rank, the standbys have imported torch with the wrong GPUs visible.
         for rank in list(self._waiting) if len(environments) == self._num_ranks else ():

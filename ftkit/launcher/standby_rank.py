@@ -1,7 +1,10 @@
 """Import torch and other slow modules, wait until the launcher needs this rank, and then run the script.
 
-The launcher runs `main` with the arguments `MODULES SCRIPT...`, where `MODULES` is a comma-separated list. It
-releases the process by writing the variables that have changed since to standard input, as JSON.
+The launcher runs `main` with the arguments `MODULES SCRIPT...`. `MODULES` is a comma-separated list of
+additional modules to import.
+
+To start the script, the launcher writes a JSON object to this process's standard input. The object holds the
+environment variables that have changed since this process was started.
 """
 
 from __future__ import annotations
@@ -16,7 +19,11 @@ import types
 from pathlib import Path
 
 USUAL = ("torch", "torch._dynamo", "ftkit.manager", "ftkit.algorithms.ddp", "ftkit.algorithms.optimizer")
-"""The modules that every standby imports. torch imports `_dynamo` when the first optimizer is created."""
+"""The modules that are always imported before the process waits for the launcher.
+
+The list includes `torch._dynamo`, because torch would otherwise import it when the script creates its first
+optimizer.
+"""
 
 
 def main() -> None:

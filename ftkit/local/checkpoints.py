@@ -1,8 +1,12 @@
-"""Move the script's own state between the training thread and a checkpoint, under LocalSGD or DiLoCo.
+"""Save and restore the script's own state in checkpoints of LocalSGD and DiLoCo.
 
-The round thread reads and writes checkpoints, but the script's callbacks must run on the training thread
-(L6). That state, such as the inner optimizer's, differs between the replicas. A checkpoint stores the state
-of one replica, and all replicas resume with it, as a joining replica does.
+An example of the script's own state is the inner optimizer. Such state differs between the replicas. A
+checkpoint stores the state of only one replica, and all replicas resume with that state. A replica that joins
+a running job gets its state from one peer in the same way.
+
+Checkpoints are read and written by the background thread that synchronizes the replicas (the round thread).
+However, the script's callbacks must run on the training thread (L6). This module passes the state between the
+two threads.
 """
 
 from __future__ import annotations
@@ -25,7 +29,10 @@ WAIT_S = 10.0
 
 
 class InnerState:
-    """The script's own state, for `ftkit.runtime.checkpoints.contents.LocalTraining`."""
+    """Gives checkpoints access to the state that differs between replicas, such as the inner optimizer.
+
+    This class implements `ftkit.runtime.checkpoints.contents.LocalTraining`.
+    """
 
     def __init__(self, peers: Peers, handover: Handover[Any], unlock: Callable[[], None]) -> None:
         self._peers = peers
@@ -34,15 +41,26 @@ class InnerState:
         self.counter: tuple[Callable[[int], None], Callable[[], int]] = (lambda _: None, lambda: 0)
         """The functions that set and return the number of inner steps."""
         self._answer: SimpleQueue[dict[str, object]] | None = None
-        """Where the round thread waits for a copy of the state."""
+        """The queue through which the training thread sends a copy of the state to the background thread.
+
+        The value is None if no copy has been requested.
+        """
         self._copied: tuple[object, dict[str, object]] | None = None
-        """A copy that was taken at the end of a round, with the version of that round."""
+        """A pair of the model's version and a copy of the script's state, or None.
+
+        `copy_if_due` takes the copy right after the replicas have synchronized. `copy_inner` uses the copy
+        only if the model still has that version.
+        """
         self._loaded: Any = None
         if peers.checkpoints is not None:
             peers.checkpoints.contents.local = self
 
     def copy_if_due(self) -> None:
-        """Copy the state before training continues after a round, if a checkpoint of that round is due."""
+        """Copy the script's state now, if a checkpoint is about to be written.
+
+        This method is called right after the replicas have synchronized, before training continues. Only the
+        first replica takes a copy, because a checkpoint stores the script's state of one replica.
+        """
         peers, self._copied = self._peers, None
         if (
             peers.checkpoints is not None
@@ -70,7 +88,10 @@ class InnerState:
         return {} if self._peers.in_group([not found])[0] else found
 
     def serve(self) -> None:
-        """Copy the state if the round thread waits for it. This runs on the training thread."""
+        """Copy the script's state for the background thread, if that thread has asked for a copy.
+
+        This method runs on the training thread.
+        """
         answer, self._answer = self._answer, None
         if answer is not None:
             answer.put(self._copy())
@@ -82,11 +103,15 @@ class InnerState:
         return found
 
     def load_inner(self, state: object) -> None:
-        """Keep the state from a checkpoint until this replica has joined a quorum."""
+        """Remember the script's state that was read from a checkpoint.
+
+        The state is not loaded yet. `hand_over_loaded` loads it after this replica has joined the other
+        replicas.
+        """
         self._loaded = state
 
     def hand_over_loaded(self) -> None:
-        """Let the training thread load the state from a checkpoint, if there is one."""
+        """Ask the training thread to load the state that `load_inner` has remembered, if there is any."""
         loaded, self._loaded = self._loaded, None
 
         def load() -> None:

@@ -15,14 +15,18 @@ logger = logging.getLogger(__name__)
 
 PERIOD_S = 1.0
 _SEARCH_EVERY = 5
-"""A rank that waits for a quorum applies the rule again after this many periods, since a route may change."""
+"""The number of periods (`PERIOD_S`) between two address lookups while a rank waits to join the job.
+
+The lookup is repeated because a changed network route may make another address the right one.
+"""
 
 
 class AddressMonitor:
-    """A thread that calls `move` with the new address when the rule selects another one.
+    """A thread that calls `move(new_address)` when this rank must use another network address.
 
-    Applying the rule may need DNS. While the rank trains, the thread therefore only checks that the host
-    still has the current address.
+    `rule` holds the user's settings for choosing the address. Looking up the address with these settings may
+    need DNS. During training, the thread therefore normally checks only that the host still has the current
+    address.
     """
 
     def __init__(
@@ -33,7 +37,7 @@ class AddressMonitor:
         waits: Callable[[], bool],
         move: Callable[[Address], None],
     ) -> None:
-        """Start the thread. `waits` returns whether this rank is outside of any quorum."""
+        """Start the thread. `waits()` must return True while this rank is waiting to join the job."""
         self._rule, self._address = rule, address
         self._waits, self._move = waits, move
         self._own = [host for host in address if is_assigned(host)]

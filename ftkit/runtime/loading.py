@@ -20,7 +20,10 @@ _timers: dict[int, StepTimer] = {}
 
 
 def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
-    """Report the batches that the calling thread fetches to `timer`, until `opened` is closed."""
+    """Start measuring how long the calling thread waits for `DataLoader` batches.
+
+    The time is added to `timer`. The measurement ends when the exit stack `opened` is closed.
+    """
     _wrap()
     thread = threading.get_ident()
     _timers[thread] = timer
@@ -33,7 +36,11 @@ def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
 
 @functools.cache
 def _wrap() -> None:
-    """Wrap the method once. Without a timer, the wrapper only passes the call on."""
+    """Replace `__next__` of torch's `DataLoader` iterators with a wrapper that measures the call.
+
+    Only the first call of this function has an effect. On a thread without a timer, the wrapper just calls
+    the original method.
+    """
     iterator: Any = dataloader._BaseDataLoaderIter
     fetch = iterator.__next__
 

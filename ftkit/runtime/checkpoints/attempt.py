@@ -1,8 +1,12 @@
-"""Write one rank's share of a checkpoint, and wait until the checkpoint is committed.
+"""Write one rank's part of a checkpoint, and wait until the whole checkpoint is complete.
 
-The writers communicate only through storage, so a checkpoint completes even if no further step follows. Each
-writer stores its share and then a receipt. Rank 0 of the first writer waits for all receipts, writes the
-manifest and deletes old checkpoints. All other ranks wait for the manifest.
+Several replicas, called writers, divide the work. Each of their ranks stores its part of the state (a share).
+The rank then stores a receipt, which says that the share is complete.
+
+Rank 0 of the first writer waits for all receipts and then writes the manifest file. Writing the manifest
+commits the checkpoint. That rank also deletes old checkpoints. All other ranks wait for the manifest.
+
+The writers communicate only through storage, so a checkpoint completes even if no further step follows.
 """
 
 from __future__ import annotations
@@ -27,7 +31,10 @@ from ftkit.runtime.checkpoints.membership import Membership
 logger = logging.getLogger(__name__)
 
 PROOF_S = 0.5
-"""For how many seconds a proof of membership allows a replica to commit and to delete."""
+"""How long a successful membership check stays valid, in seconds.
+
+A replica must check that it is still in the job before it commits or deletes a checkpoint.
+"""
 _FIRST_PAUSE_S, _LAST_PAUSE_S = 0.005, 1.0
 
 
@@ -42,7 +49,11 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True)
 class Directory:
-    """The checkpoint directory, together with what decides whether this rank may write to it."""
+    """The checkpoint directory, and the objects that check whether this rank may write there.
+
+    `claim` checks that no other job has taken the directory. `membership` checks that this replica is still
+    in the job.
+    """
 
     settings: Settings
     store: CheckpointStore
@@ -52,7 +63,10 @@ class Directory:
 
 @dataclass(frozen=True, kw_only=True)
 class Assignment:
-    """What the writers of one checkpoint have in common."""
+    """The description of one checkpoint that is to be written, such as its name and who writes it.
+
+    All replicas that write a part of the checkpoint use the same description.
+    """
 
     name: str
     version: Version
@@ -60,7 +74,10 @@ class Assignment:
     writers: tuple[Seat, ...]
     info: Mapping[str, object]
     is_last: bool = False
-    """Whether no other member of `quorum` will train again once the shares are written."""
+    """Whether all other replicas in `quorum` stop training for good after writing this checkpoint.
+
+    An example is the checkpoint that all replicas write together at the end of training.
+    """
 
 
 class Attempt:
@@ -80,7 +97,10 @@ class Attempt:
         self._proven_until = -math.inf
 
     def stop(self, *, has_failed: bool = False) -> None:
-        """Stop waiting for the other writers. `has_failed` means that one of them has reported an error."""
+        """Stop waiting for the replicas that write the other parts of the checkpoint.
+
+        Pass `has_failed=True` if one of those replicas has reported an error.
+        """
         self.has_failed_elsewhere = self.has_failed_elsewhere or has_failed
         self._stopped.set()
 
@@ -93,9 +113,10 @@ class Attempt:
         return self.error is None
 
     def complete(self, patience_s: float) -> Outcome:
-        """Wait for the other writers and for the commit, after `write`.
+        """Wait until all replicas have written their parts and the checkpoint is committed.
 
-        The wait ends after `patience_s`, or after twice the time of this rank's write if that is longer.
+        Call this method after `write`. The timeout is `patience_s` seconds or twice the duration of `write`,
+        whichever is longer.
         """
         outcome = Outcome.FAILED if self.commits else Outcome.LOST
         with self._catching():
@@ -146,9 +167,11 @@ class Attempt:
         return True
 
     def _is_allowed(self) -> bool:
-        """Return whether this replica may commit or delete right now (C2).
+        """Return whether this replica may commit or delete a checkpoint right now (C2).
 
-        The proof expires, so a process that is suspended during the check must repeat the check.
+        The replica must still be in the job, and its job must still own the directory. A successful check is
+        valid for only `PROOF_S` seconds. If the process is suspended for longer during the check, the check
+        is repeated.
         """
         while time.monotonic() >= self._proven_until:
             self._directory.claim.check()  # Storage may be slow, so its answer does not count as time.
@@ -160,7 +183,7 @@ class Attempt:
         return True
 
     def discard(self) -> None:
-        """Delete the files of an attempt that can never be committed. They may be filling the disk."""
+        """Delete the files of a checkpoint that can never be completed, so that they do not fill the disk."""
         try:
             if self._is_allowed():
                 self._store.discard(self.assignment.name)
@@ -169,5 +192,8 @@ class Attempt:
 
     @property
     def cannot_be_shared(self) -> bool:
-        """Whether the attempt failed because the writers' shares do not fit together."""
+        """Whether the checkpoint failed because the parts from different replicas do not fit together.
+
+        This happens if the states of the replicas do not consist of the same tensors.
+        """
         return type(self.error) is CheckpointError

@@ -1,7 +1,7 @@
-"""Connect checkpoints to the life of a rank: its quorums, its steps and its exit.
+"""Decide when a rank saves a checkpoint and when it resumes from one.
 
-`Quorums`, `TrainingStep` and `Engine` call this module at fixed points. It decides whether to resume or to
-save there, and leaves the work to `Resumer` and `Saver`.
+`Quorums`, `TrainingStep` and `Engine` call this module when the set of replicas changes, during each step,
+and at exit. `Saver` and `Resumer` do the actual writing and reading.
 """
 
 from __future__ import annotations
@@ -32,14 +32,18 @@ from ftkit.runtime.state import StateRegistry
 logger = logging.getLogger(__name__)
 
 HAND_OVER_S = 0.5
-"""How long a replica that leaves waits for its peers to continue without it, before it saves the state."""
+"""How long a replica waits at exit to see whether its peers continue training, in seconds.
+
+The replica does not need to save a checkpoint if they continue.
+"""
 
 
 def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int) -> Checkpointer | None:
-    """Return the checkpointer for a script's training number `training`, or None without `checkpoint_dir`.
+    """Create the checkpointer, or return None if `checkpoint_dir` is not set.
 
-    If the directory comes from the environment, all trainings of a script get the same one. Each later
-    training then uses a subdirectory.
+    A script may run several trainings in sequence. `training` is the index of the current one, starting at 0.
+    If an environment variable sets the directory, all these trainings get the same path. The second training
+    then uses the subdirectory `training-2`, and so on.
     """
     settings = quorums.settings
     url = settings.checkpoint_dir
@@ -69,28 +73,53 @@ class Checkpointer:
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         self._resumer = Resumer(directory, quorums, self.contents, self._saver)
         self._looks = self._saves = False
-        """What the members of a new quorum must do first: look for a checkpoint, or save their state."""
+        """The work that the replicas must do before they train, after the set of replicas has changed.
+
+        `_looks` means that they look for a checkpoint to resume from. `_saves` means that they save their
+        state.
+        """
         self._tried = BROKEN
-        """The last version that this rank has tried to save because the job had too few replicas."""
+        """The version of the state that this rank last tried to save before waiting for more replicas.
+
+        A job with fewer than `min_replicas` replicas saves its state and then waits. This value prevents a
+        second attempt for the same state.
+        """
         self._requested = BROKEN
         """The last version that the script has saved with `save_checkpoint`."""
         self._voting_since = 0.0
         self._discards = False
-        """Whether the next step may lie beyond the script's last step; see `before_vote`."""
+        """Whether the first step after a resume must be discarded.
+
+        The checkpoint may already hold the script's last step, so another step could be one too many. See
+        `before_vote`.
+        """
         self._discarded_at = 0
-        """The step of the checkpoint, from the discarded step until the next step begins."""
+        """The step number of the loaded checkpoint, if the step after the resume was just discarded.
+
+        The value is 0 at all other times. It returns to 0 when the script begins another step.
+        """
         self._reloads = False
-        """Whether the members must load that checkpoint again, because training continues after all."""
+        """Whether the replicas must load the same checkpoint a second time.
+
+        This is needed if the first step after a resume was discarded, but the script continues to train. See
+        `before_vote`.
+        """
 
     @property
     def resumed(self) -> Checkpoint | None:
-        """The checkpoint whose state this rank holds, or None once a step has been committed since."""
+        """The checkpoint that this rank has just resumed from, or None.
+
+        The value becomes None again when the rank completes a training step.
+        """
         loaded = self._resumer.loaded
         return loaded if loaded is not None and version_of(loaded) == self._rank.version else None
 
     @contextmanager
     def _stalling(self) -> Iterator[None]:
-        """Mark a block in which training waits for a checkpoint, so that it is not taken for a hang."""
+        """Mark a `with` block in which training waits for a checkpoint.
+
+        Without the mark, hang detection could mistake a slow write for a stuck rank.
+        """
         with ExitStack() as stack:
             if self.contents.local is None:  # Otherwise this is not the training thread.
                 stack.enter_context(
@@ -107,7 +136,10 @@ class Checkpointer:
 
     @property
     def is_unsaved(self) -> bool:
-        """Whether this replica would save its state before it waits for more replicas."""
+        """Whether this replica wants to save a checkpoint if too few replicas are left to train.
+
+        The value is False if the current state is already saved, or if saving it was already tried.
+        """
         version = self._rank.version  # A replica without a state must not keep its peers from saving.
         return self._claim.token > 0 and (
             version == BROKEN or version not in (self._saver.saved, self._tried)
@@ -115,16 +147,25 @@ class Checkpointer:
 
     @property
     def is_owed(self) -> bool:
-        """Whether `prepare` has work to do before the next step."""
+        """Whether `prepare` must look for a checkpoint or save one before the next step."""
         return self._looks or self._saves
 
     def greeting(self) -> list[int]:
-        """Return this rank's values for the rendezvous of a quorum."""
+        """Return the integers about checkpoints that this rank contributes when a new quorum forms.
+
+        A quorum is the set of replicas that train together. Its members all-reduce these integers with MAX,
+        and pass the result to `met`.
+        """
         schedule = self.schedule.greeting(time.monotonic())
         return [self._claim.token, self.is_unsaved, self._discarded_at, *schedule]
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
-        """Take the combined values of a rendezvous, and decide what the members must do before they train."""
+        """Decide whether the replicas must load or save a checkpoint before they train together.
+
+        This method is called after a new set of replicas (`quorum`) has connected. `reduced` is the
+        element-wise maximum of the lists that their `greeting` methods returned. `prepare` carries out the
+        decision.
+        """
         plan = self._rank.plan
         assert plan is not None, "the rendezvous has made a plan"
         self._saver.staged.wait()  # A heal may follow.
@@ -144,7 +185,12 @@ class Checkpointer:
 
     @property
     def _leads(self) -> bool:
-        """Whether this rank acts for the whole job. It is never a replica that has just joined."""
+        """Whether this rank does the checkpoint tasks that only one rank in the job should do.
+
+        An example is renewing the job's claim on the directory. The chosen rank is rank 0 of the first
+        replica that has the newest state. A replica that still has to copy the state from a peer is never
+        chosen.
+        """
         plan = self._rank.plan
         is_first = plan is not None and plan.sources[0] == self._settings.replica_id
         return is_first and self._settings.group_rank == 0
@@ -157,7 +203,11 @@ class Checkpointer:
             self._claim.keep(None)
 
     def prepare(self, *, may_block: bool) -> bool:
-        """Do what is owed in a new quorum. Return True if the ranks must agree on their status again."""
+        """Look for a checkpoint or save one, if `met` has decided that this is needed before training.
+
+        Return True if that work may have changed this rank's status. The ranks of the replica group must then
+        agree on their status again.
+        """
         phase = self._rank.phase
         if phase in (
             Phase.COMPUTING,
@@ -209,7 +259,11 @@ class Checkpointer:
     # -- a step ----------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Begin the checkpoint that the members have agreed on, if any. The state is that of a heal now."""
+        """Start writing a periodic checkpoint, if the replicas have agreed that one is due.
+
+        This method runs between two steps. The checkpoint therefore holds the same state that a joining
+        replica would copy from a peer.
+        """
         if self._rank.loop.place or self._rank.phase is not Phase.READY:
             return
         if self._discarded_at:
@@ -219,13 +273,18 @@ class Checkpointer:
                 self._saver.start()
 
     def before_vote(self) -> None:
-        """Wait until the state may change, and discard a step that may lie beyond the script's last step.
+        """Do the checkpoint work that must come before the replicas vote on whether a step succeeded.
 
-        A loop such as `while manager.current_step() < 1000` begins a step before it knows the step number
-        of the checkpoint. The discarded step lets the loop end if the checkpoint holds its last step.
+        First, wait until a checkpoint in progress has copied its tensors. The optimizer is about to change
+        them.
 
-        If the loop continues instead, the members load the checkpoint again. The script may have stepped a
-        scheduler after the discarded step, which it would not have done in an undisturbed run.
+        Second, discard the first step after a resume if that step may be one too many. A loop such as `while
+        manager.current_step() < 1000` begins a step before the checkpoint is loaded. If the checkpoint holds
+        step 1000, discarding the step lets the loop end without training further.
+
+        If the loop continues instead, the replicas load the checkpoint again. The reason is that the script
+        may have stepped a scheduler after the discarded step. An uninterrupted run would not have made that
+        extra call.
         """
         if not self._saver.staged.is_set():
             with self._stalling():
@@ -235,7 +294,10 @@ class Checkpointer:
             self._quorums.fail(Aborted("the script may have reached its end at the step of the checkpoint"))
 
     def ballot(self) -> list[int]:
-        """Return this rank's values for the commit vote."""
+        """Return the integers about checkpoints that this rank adds to the vote at the end of a step.
+
+        They say whether this rank wants a checkpoint, is still writing one, or has failed to write one.
+        """
         now = self._voting_since = time.monotonic()
         self._saver.check_duration(now)
         busy = self._saver.is_busy  # The thread sets `has_failed` before it ends.
@@ -244,7 +306,10 @@ class Checkpointer:
         )
 
     def count(self, reduced: Sequence[int]) -> None:
-        """Take the combined values of the vote that has committed a step."""
+        """Update the checkpoint schedule after the replicas have voted that a step succeeded.
+
+        `reduced` is the all-reduced result of the lists that their `ballot` methods returned.
+        """
         self._membership.voted_at = self._voting_since
         self.contents.loop.commit()
         if self.schedule.count(reduced):
@@ -283,7 +348,11 @@ class Checkpointer:
         return True
 
     def before_exit(self, *, ended: bool) -> None:
-        """Save the state, unless other replicas continue with it. `ended` means that training is complete."""
+        """Save a checkpoint before this replica exits.
+
+        No checkpoint is needed if other replicas continue to train, because they have the same state. `ended`
+        is True if training is complete.
+        """
         rank, quorum = self._rank, self._quorums.quorum
         if quorum is None:
             return

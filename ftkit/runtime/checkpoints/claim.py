@@ -1,8 +1,11 @@
 """Keep two jobs from using one checkpoint directory.
 
-One member of a running job rewrites the file `owner.json` every few seconds. A job that starts refuses the
-directory if that file keeps changing. The file holds a token, which each start of a job raises. A replica
-that finds a higher token than its own belongs to an earlier start, and must not write.
+A running job claims the directory: one of its replicas rewrites the file `owner.json` every few seconds. A
+new job refuses to use the directory if that file keeps changing.
+
+The file holds a number called the token. Each time a job starts, it chooses a higher token. A replica may
+find a token in the file that is higher than its own. That replica is left over from an earlier run and must
+not write.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 RENEW_S = 2.0
 SILENT_S = 5.0
-"""How long after its last renewal a job is assumed to have stopped."""
+"""A job is assumed to have stopped if it has not rewritten `owner.json` for this many seconds."""
 
 
 class Owner(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +38,10 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     job: str
     token: int
     time: float
-    """The time of the last renewal in seconds since 1970, or 0 after the job has released the directory."""
+    """When the job last rewrote the file, in seconds since 1970.
+
+    A job writes 0 to say that it no longer uses the directory.
+    """
     host: str = ""
     pids: str = ""
     pid: int = 0
@@ -48,7 +54,10 @@ class Claim:
         self._store = store
         self._job = job
         self.token = 0
-        """The token of this start of the job, which is equal on all members. It is 0 until they have one."""
+        """The number that identifies this run of the job. A later run has a higher number.
+
+        All replicas of the run use the same number. The value is 0 until they have agreed on one.
+        """
         self._renews: Callable[[], bool] | None = None
         self._thread: threading.Thread | None = None
         self._wake = threading.Event()
@@ -65,7 +74,10 @@ class Claim:
         self._store.write_owner(msgspec.structs.asdict(owner))
 
     def propose(self) -> int:
-        """Return a token for this start of the job. The members use the highest proposal."""
+        """Suggest a number (token) that identifies this run of the job in `owner.json`.
+
+        Every rank makes a suggestion, and all ranks then use the highest one.
+        """
         owner = self._read()
         if owner is not None and owner.token == self.token:
             return self.token
@@ -97,7 +109,11 @@ class Claim:
             raise self._in_use(owner)
 
     def renew(self) -> None:
-        """Record that this job uses the directory now. Raises like `check`."""
+        """Rewrite `owner.json` to show that this job is still using the directory.
+
+        Raises:
+            CheckpointDirInUse: a job that started later has claimed the directory.
+        """
         self.check()
         self._write(time.time())
 
@@ -109,7 +125,11 @@ class Claim:
         )
 
     def keep(self, is_member: Callable[[], bool] | None) -> None:
-        """Renew the claim in the background whenever `is_member` returns True. None stops the renewals."""
+        """Rewrite `owner.json` regularly on a background thread, to show that the job is still running.
+
+        The thread calls `is_member` before each write, and skips the write if the result is False. Pass None
+        to stop the writes.
+        """
         was_idle, self._renews = self._renews is None, is_member
         if is_member is not None and self._thread is None:
             self._thread = threading.Thread(target=self._run, name="ftkit-checkpoint-claim", daemon=True)
@@ -133,7 +153,11 @@ class Claim:
             logger.debug("could not renew the claim on %s: %s", self._store.url, error)
 
     def close(self, *, release: bool = False) -> None:
-        """Stop the renewals. With `release`, the next job need not wait for the claim to expire."""
+        """Stop rewriting `owner.json`.
+
+        With `release`, also mark the directory as free. The next job can then use the directory without
+        waiting.
+        """
         self._closed = True
         self._wake.set()
         if self._thread is not None:

@@ -1,7 +1,8 @@
-"""Define what a checkpoint contains, and move it out of and into the live state.
+"""Collect the state that goes into a checkpoint, and load such a state back into the running script.
 
-A checkpoint holds the state that a joining replica would receive. With LocalSGD or DiLoCo, it also holds the
-script's own state, such as the inner optimizer, from one replica.
+A checkpoint holds the same state that a joining replica would copy from a peer. With LocalSGD or DiLoCo, some
+state differs between the replicas, such as the inner optimizer. The checkpoint holds one replica's copy of
+that state.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.state import StateRegistry
 
 INNER = "ftkit inner state"
-"""The key of the state that differs between the replicas in local training."""
+"""The key under which a checkpoint of LocalSGD or DiLoCo stores the script's own state.
+
+That state differs between the replicas. An example is the inner optimizer.
+"""
 
 
 class Reason(enum.Enum):
@@ -44,7 +48,10 @@ class LocalTraining(Protocol):
         """Load what `copy_inner` has returned."""
 
     def unlock(self) -> None:
-        """Unlock the global parameters, which saving the state has locked."""
+        """Release the lock on the global parameters, the weights that all replicas share.
+
+        Collecting the state for a checkpoint takes this lock.
+        """
 
 
 class Contents:
@@ -56,13 +63,23 @@ class Contents:
         self.local: LocalTraining | None = None
         self.loop = LoopWatch()
         self.cuts: dict[str, str] = {}
-        """The hash of the sharding layout of each member of the last quorum."""
+        """Maps each replica's id to a hash of how that replica shards its tensors over its ranks.
+
+        Only replicas with equal hashes divide the writing of a checkpoint among themselves. The map is
+        replaced whenever the set of replicas changes.
+        """
         self.layout: tuple[str, ...] | None = None
-        """The parameters of the models as they were when this rank joined the job."""
+        """One line of text for each model parameter, recorded when this rank joined the job.
+
+        Checkpoints store these lines, so that `check` can recognize a checkpoint of a different model.
+        """
 
     @contextmanager
     def collect(self, *, with_inner: bool = False) -> Iterator[dict[str, object]]:
-        """Yield the live state. All ranks of the group must call this together (H5)."""
+        """Yield the current training state, for saving it or for reading a checkpoint into its tensors.
+
+        All ranks of the replica group must call this method together (H5).
+        """
         if self.local is None:
             yield self._registry.save()
             return
@@ -73,7 +90,11 @@ class Contents:
             self.local.unlock()
 
     def trained(self) -> list[torch.Tensor]:
-        """Return the tensors that are expected to change only after the commit vote."""
+        """Return the tensors that should change only in the optimizer step, such as the parameters.
+
+        A checkpoint can copy these tensors in the background during the forward and backward passes. The list
+        is empty with LocalSGD and DiLoCo.
+        """
         return [] if self.local is not None else self._registry.trained()
 
     def is_rebuild(self, state: object) -> bool:
@@ -88,7 +109,7 @@ class Contents:
             self.local.load_inner(inner)
 
     def describe(self, reason: Reason) -> dict[str, object]:
-        """Return the values that the manifest stores besides the state."""
+        """Return the metadata for the checkpoint's manifest file, such as the job name."""
         return {
             "job": self._job,
             "reason": reason.value,
@@ -97,7 +118,11 @@ class Contents:
         }
 
     def may_overshoot(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the step after a resume from `checkpoint` may lie beyond the script's last step."""
+        """Return whether the first step after resuming from `checkpoint` may be one step too many.
+
+        For example, the checkpoint may hold step 1000 of a script that trains for 1000 steps. The script may
+        already have begun another step before the checkpoint was loaded.
+        """
         if self.local is not None:
             return False
         is_final = checkpoint.info.get("reason") == Reason.FINAL.value
@@ -118,7 +143,12 @@ class Contents:
 
     @staticmethod
     def covers(checkpoint: Checkpoint, version: Version, reason: Reason) -> bool:
-        """Return whether `checkpoint` makes it unnecessary to write `version` for `reason`."""
+        """Return whether the existing `checkpoint` is recent enough that no new one is needed.
+
+        `version` identifies the state that the caller wants to save, and `reason` says why. A checkpoint of
+        that version or a later one is enough. There is one exception: ftkit's own saves do not rely on a
+        checkpoint of the same version that the script wrote with `save_checkpoint`.
+        """
         # The script may change its state after `save_checkpoint`, for example by stepping a scheduler.
         is_early = checkpoint.info.get("reason") == Reason.REQUESTED.value and reason is not Reason.REQUESTED
         return version_of(checkpoint) > version or (version_of(checkpoint) == version and not is_early)

@@ -1,15 +1,18 @@
-"""Tell from the calls of a training loop whether it could run past its last step after a resume.
+"""Watch the script's training loop, to tell whether a resume could make it run one step too many.
 
-`while manager.current_step() < total` reads 0 before the checkpoint is loaded, so it always begins one step.
-That step must be discarded if the checkpoint may hold the last step. A discarded step costs a second read of
-the checkpoint, so each checkpoint records whether its loop was known to continue.
+Take the loop `while manager.current_step() < total`. Its first test reads step 0, because the checkpoint is
+not loaded yet. The loop therefore always begins one step, even if the checkpoint already holds the last step.
+
+If that may be the case, ftkit discards the step. Discarding is costly, because the checkpoint must be read
+again if training continues. Each checkpoint therefore records whether the loop was known to have more steps
+to run. If so, no step needs to be discarded.
 """
 
 from __future__ import annotations
 
 
 class LoopWatch:
-    """What one rank has seen of the script's training loop."""
+    """Records when the script reads the step number, begins a step and completes a step."""
 
     def __init__(self) -> None:
         self._has_read = self._reads_within_steps = self._has_begun = False
@@ -31,14 +34,21 @@ class LoopWatch:
 
     @property
     def continues(self) -> bool:
-        """Whether the loop is known to want another step after the last committed one.
+        """Whether the training loop is certain to run another step after the last completed one.
 
-        A loop that ends with `zero_grad()` begins a step before it tests its condition. Such a loop has read
-        the step number within a step by the time of its second commit.
+        Normally this is certain once the script has begun the next step. The exception is a loop whose body
+        ends with `zero_grad()`. That call begins a step before the loop tests its condition.
+
+        Such a loop is recognized because it reads the step number in the middle of a step. Recognizing it
+        takes up to two completed steps, so the value is False until then.
         """
         return self._has_begun and self._commits > 1 and not self._reads_within_steps
 
     @property
     def relies_on_old_step(self) -> bool:
-        """Whether the loop may be beginning a step because of a step number that a resume now changes."""
+        """Whether the script has both read the step number and begun a step.
+
+        This matters when a checkpoint is loaded, because loading changes the step number. For example, the
+        script may have begun the step only because `current_step()` still returned 0.
+        """
         return self._has_read and self._has_begun

@@ -1,4 +1,7 @@
-"""Find out from the keeper which writers of a checkpoint are still members of the job."""
+"""Find out which of the replicas that write a checkpoint are still in the job.
+
+The answers come from the keeper, which is the helper process that talks to etcd for a replica group.
+"""
 
 from __future__ import annotations
 
@@ -14,18 +17,27 @@ from ftkit.keeper import messages as msg
 from ftkit.runtime.quorums import Quorums
 
 _ANSWER_S = 1.0
-"""How long to wait for the keeper's answer before asking again. A replacement keeper may be starting."""
+"""How long to wait for an answer from the keeper process before asking again, in seconds.
+
+An answer may never come if the keeper is being restarted.
+"""
 
 
 class Membership:
-    """One rank's questions to its keeper. Any thread may call the methods."""
+    """Checks which replicas are still in the job, by asking the process that watches etcd (the keeper).
+
+    Any thread may call the methods.
+    """
 
     def __init__(self, quorums: Quorums) -> None:
         self._quorums = quorums
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
         self.voted_at = -math.inf
-        """The monotonic time at which this rank began the last vote that committed a step."""
+        """The value of `time.monotonic()` when this rank began to vote on the last successful step.
+
+        A successful vote shows that this replica was still in the job at that time.
+        """
 
     def _ask(self, quorum: Quorum, seats: Sequence[Seat]) -> msg.Remaining | None:
         mailbox = self._quorums.mailbox
@@ -41,16 +53,24 @@ class Membership:
             return answer()
 
     def remaining(self, quorum: Quorum, seats: Sequence[Seat]) -> list[Seat]:
-        """Return those `seats` of `quorum` that are not known to be dead or excluded."""
+        """Return the replicas in `seats` that are still in the job, as far as this rank knows.
+
+        `seats` are entries from the member list of `quorum`. A replica is left out if it is known to have
+        died or to have been excluded.
+        """
         mailbox, answer = self._quorums.mailbox, self._ask(quorum, seats)
         if mailbox.gone or mailbox.fatal:
             return []
         return [seat for seat in seats if answer is None or seat.replica_id in answer.names]
 
     def is_proven(self, quorum: Quorum, *, is_last: bool) -> bool:
-        """Return whether this replica, a member of `quorum`, is certainly still in the job (C2).
+        """Return whether this replica is certainly still in the job (C2).
 
-        `is_last` means that no other member of `quorum` will train again.
+        Being certain normally needs a recent confirmation from etcd or from a successful step. Otherwise the
+        other replicas in `quorum` might have continued without this one.
+
+        Pass `is_last=True` if none of those replicas will train again. The confirmation then need not be
+        recent.
         """
         settings = self._quorums.settings
         own = quorum.seat(settings.replica_id)

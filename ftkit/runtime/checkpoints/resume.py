@@ -1,8 +1,10 @@
-"""Load the newest checkpoint when no member of a quorum has a newer state.
+"""Load the newest checkpoint, unless a running replica has a newer state.
 
-All members read the checkpoint. They then end the quorum and request another one, as replicas do whose script
-has loaded a checkpoint before its first step. The usual rules then choose among their states (I4), and the
-new quorum gets a higher id than any quorum before the checkpoint (I9).
+All replicas in the quorum (the set of replicas that train together) read the checkpoint. They then end that
+quorum and form a new one. The same happens when a script loads its own checkpoint before its first step.
+
+The new quorum chooses the newest state among its members by the usual rules (I4). Its id is higher than the
+id of any quorum from before the checkpoint (I9).
 """
 
 from __future__ import annotations
@@ -25,14 +27,20 @@ from transport.state.tree import flatten
 logger = logging.getLogger(__name__)
 
 LOOK_S = 5.0
-"""How long a running job waits for storage when it checks for a checkpoint that is newer than its state."""
+"""The timeout for listing the checkpoints while the job is already running, in seconds.
+
+A running job lists them to find out whether one is newer than the state in memory.
+"""
 _ADVICE = (
     ". A loop that you write must end by manager.current_step() or ftkit.DataLoader, not by its own counter"
 )
 
 
 class Resumer:
-    """Compares the state of a quorum with the checkpoint directory. All members call the methods together."""
+    """Loads a checkpoint if the replicas do not have a newer state in memory.
+
+    The public methods run collectives, so all replicas must call them together.
+    """
 
     def __init__(self, directory: Directory, quorums: Quorums, contents: Contents, saver: Saver) -> None:
         self._directory = directory
@@ -44,15 +52,25 @@ class Resumer:
         self.loaded: Checkpoint | None = None
         """The checkpoint that this rank has loaded last."""
         self.may_overshoot = False
-        """Whether the step after `loaded` may lie beyond the script's last. All ranks of the group agree."""
+        """Whether the first step after resuming from `loaded` may be one step too many.
+
+        The reason is that the checkpoint may already hold the script's last step. The value is the same on
+        all ranks of the replica group.
+        """
         self._compared = BROKEN
-        """The version that was last found to be at least as new as all usable checkpoints."""
+        """The version of the state that this rank had after its last `resume`.
+
+        No usable checkpoint was newer at that time. `is_outdated` therefore does not list the checkpoints
+        again for this version.
+        """
 
     def is_outdated(self, version: Version, *, looks: bool) -> bool:
-        """Return whether storage has a newer checkpoint than `version`, which the members hold.
+        """Return whether storage has a checkpoint that is newer than `version`, the state in memory.
 
-        That happens if the members were suspended while other replicas trained, and those replicas have died
-        since. `looks` says whether this rank asks the store.
+        For example, the current replicas may have been suspended for a while. Other replicas kept training,
+        wrote a checkpoint and then died.
+
+        Only a rank that passes `looks=True` lists the checkpoints. All ranks get the same result.
         """
         newest = [BROKEN]
 
@@ -65,11 +83,14 @@ class Resumer:
         return bool(self._everyone(is_newer(max(newest), version), self._settings.timeout + LOOK_S))
 
     def resume(self, version: Version, *, leads: bool) -> None:
-        """Claim the directory, and load its newest checkpoint unless `version` is at a later step.
+        """Claim the checkpoint directory for this job, and load the newest checkpoint.
+
+        `version` identifies the state that the replicas have in memory. Nothing is loaded if that state is at
+        a later step than the checkpoint.
 
         Raises:
             CheckpointError: the directory cannot be read, or its checkpoints cannot be used.
-            GroupError: the quorum has ended. This is the normal result if the directory has a checkpoint.
+            GroupError: the replicas must form a new quorum. This is normal if the directory has a checkpoint.
         """
         claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
         claim.token = self._everyone(claim.propose(), limit_s)
@@ -129,7 +150,11 @@ class Resumer:
         return checkpoint
 
     def _read(self, checkpoint: Checkpoint, live: object) -> object:
-        """Read a checkpoint, into the live tensors if it has the same structure."""
+        """Read a checkpoint and return its state.
+
+        `live` is the script's current state. If the checkpoint has the same structure, the data is read
+        directly into the tensors of `live`. Otherwise new tensors are allocated.
+        """
         self._contents.check(checkpoint, self._store.url)
         rank, ranks = self._settings.group_rank, self._settings.group_world_size
         self._quorums.rank.begin_heal()

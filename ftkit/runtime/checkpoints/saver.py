@@ -25,7 +25,10 @@ from ftkit.runtime.quorums import Quorums
 logger = logging.getLogger(__name__)
 
 PATIENCE_S = 3.0
-"""How long a replica that has stopped training waits for a live peer that may not be writing at all."""
+"""How long a blocking save waits for the other replicas to write their parts, in seconds.
+
+The wait is short because another replica may be alive but not saving at all.
+"""
 _POLL_S = 0.1
 
 
@@ -43,17 +46,26 @@ class Saver:
         self.saved = BROKEN
         """The newest version that this rank knows to be in storage."""
         self.has_failed = False
-        """Whether this rank has made the last periodic checkpoint fail."""
+        """Whether the last periodic checkpoint failed on this rank.
+
+        The rank reports the failure to the other replicas in the vote at the end of a step.
+        """
         self._attempt: Attempt | None = None
         self._thread: threading.Thread | None = None
         self._overdue_at = math.inf
         self.staged = threading.Event()
-        """An event that is set while training may change the state."""
+        """An event that is cleared while a background thread copies tensors for a checkpoint.
+
+        Training must wait for this event before the optimizer changes those tensors.
+        """
         self.staged.set()
         self._unstable: set[str] = set()
-        """The tensors that the script changes within a step."""
+        """The names of tensors that the script has changed while a checkpoint was copying them.
+
+        Later checkpoints copy these tensors before the step begins, instead of in the background.
+        """
         self._used: set[str] = set()
-        """The names of the blocking attempts of this rank. A name must not be used twice."""
+        """The checkpoint names that this rank has already tried in `save`. A name must not be used twice."""
 
     @property
     def is_busy(self) -> bool:
@@ -61,7 +73,11 @@ class Saver:
         return self._thread is not None and self._thread.is_alive()
 
     def holders(self) -> tuple[Seat, ...]:
-        """Return the members of the last quorum that have its newest state and shard it in the same way."""
+        """Return the replicas that can each write a part of the same checkpoint.
+
+        These replicas must have the newest state. They must also shard their tensors over their ranks in the
+        same way, so that the parts fit together.
+        """
         quorum, rank = self._quorums.quorum, self._quorums.rank
         assert quorum is not None, "a quorum has been joined"
         assert rank.plan is not None, "the rendezvous has made a plan"
@@ -71,7 +87,11 @@ class Saver:
         return tuple(seat for seat in seats if cuts[seat.replica_id] == cuts[seats[0].replica_id])
 
     def _prepare(self, state: object, writers: Sequence[Seat], reason: Reason, salt: str = "") -> Attempt:
-        """Divide the state among `writers`, who all compute the same name for the checkpoint."""
+        """Work out which part of `state` this rank writes, and return the `Attempt` that will write it.
+
+        `writers` are the replicas that divide the work. Each of them computes the same name for the
+        checkpoint without communicating.
+        """
         settings, quorum, version = self._settings, self._quorums.quorum, self._quorums.rank.version
         assert quorum is not None, "a quorum has been joined"
         key = repr(
@@ -159,7 +179,10 @@ class Saver:
                 self._schedule.requested = True
 
     def check_duration(self, now: float) -> None:
-        """Report a write that does not end. A hung file system raises no error."""
+        """Report an error if a background write has been running for longer than `heal_timeout`.
+
+        This check is needed because a write to a hung file system blocks without raising an error.
+        """
         attempt = self._attempt
         if now > self._overdue_at and attempt is not None:
             self._overdue_at = math.inf
@@ -168,7 +191,7 @@ class Saver:
                 self._fail(attempt.assignment.version, StorageError(why))
 
     def stop(self, *, has_failed: bool = False) -> None:
-        """Let the periodic checkpoint end without waiting for further shares; see `Attempt.stop`."""
+        """Tell the background checkpoint to stop waiting for other replicas; see `Attempt.stop`."""
         if self._attempt is not None:
             self._attempt.stop(has_failed=has_failed)
 
@@ -180,11 +203,14 @@ class Saver:
     # -- at once ---------------------------------------------------------------------------------------
 
     def save(self, reason: Reason) -> bool:
-        """Write the current state, and return whether it is in storage. All ranks of the group call this.
+        """Write the current state and block until that is done. Return whether the state is in storage.
 
-        The replica does not know whether its peers do the same. It first writes only its share, in the hope
-        that they do. If a writer dies, the others divide the state again. If a share does not arrive, the
-        replicas write the whole state alone, one after another, until one of them succeeds.
+        All ranks of the replica group must call this method. The replica does not know whether the other
+        replicas are saving too. It first assumes that they are, and writes only its own part of the state.
+
+        If one of the replicas dies, the others divide the state among themselves again. If a replica is alive
+        but its part does not arrive, the replicas stop dividing the work. They then take turns to write the
+        whole state, until one of them succeeds.
         """
         quorum, version, began = self._quorums.quorum, self._quorums.rank.version, time.monotonic()
         assert quorum is not None, "a quorum has been joined"
@@ -253,13 +279,20 @@ class Saver:
         return True
 
     def _remaining(self, quorum: Quorum, seats: Sequence[Seat]) -> list[Seat]:
-        """Return those of `seats` that are still members. The result is equal on all ranks of the group."""
+        """Return the replicas in `seats` that are still in the job.
+
+        All ranks of the replica group get the same result. A replica counts as gone if any rank has found
+        that it is gone.
+        """
         found = set(self._directory.membership.remaining(quorum, seats))
         gone = self._quorums.connections.agree([seat not in found for seat in seats])
         return [seat for seat, is_gone in zip(seats, gone, strict=True) if not is_gone]
 
     def _agree(self, outcome: Outcome) -> Outcome:
-        """Return one outcome for all ranks of the group."""
+        """Combine the outcomes of the replica group's ranks, so that all take the same next action.
+
+        `COMMITTED` has the highest priority, followed by `FAILED`, `LATE` and `LOST`.
+        """
         order = [Outcome.LOST, Outcome.LATE, Outcome.FAILED, Outcome.COMMITTED]
         return order[self._quorums.connections.agree([order.index(outcome)])[0]]
 
@@ -287,5 +320,9 @@ class Saver:
         self._quorums.tell_keeper(CheckpointReport(error=why, failed_step=version.step))
 
     def report(self, step: int | None, at: float, *, publishes: bool = False) -> None:
-        """Tell the keeper which checkpoint is the newest; see `CheckpointReport`."""
+        """Send the step and the time of the newest checkpoint to the keeper process.
+
+        The keeper talks to etcd for this replica group. With `publishes`, it stores both values in etcd for
+        the whole job. See `CheckpointReport`.
+        """
         self._quorums.tell_keeper(CheckpointReport(step=step, time=at, publishes=publishes))

@@ -1,10 +1,11 @@
-"""Copy a replica's share of the state without stalling training.
+"""Copy the tensors that a rank writes to a checkpoint, without stalling training.
 
 Large parameters and optimizer tensors normally change only in the optimizer step. They are copied in the
-background during the forward and backward passes. Everything else, such as buffers, is copied at once.
+background during the forward and backward passes. Everything else, such as buffers, is copied immediately.
 
-Some scripts do change parameters within a step, for example those of a teacher model. Such a change spoils
-the copy, so it is detected. The checkpoint is then taken again, and that tensor is copied at once.
+Some scripts do change parameters within a step, for example those of a teacher model. A background copy of
+such a tensor may be inconsistent. This module detects the change, and the checkpoint is taken again. This
+time, the tensor is copied immediately.
 """
 
 from __future__ import annotations
@@ -17,16 +18,29 @@ from ftkit.checkpoint.share import Share
 from transport.state.tree import flatten
 
 SMALL_BYTES = 64 << 10
-"""The size up to which copying a tensor at once is as cheap as watching it for changes."""
+"""Tensors of at most this many bytes are copied immediately instead of in the background.
+
+A background copy needs a check that the tensor has not changed. For a small tensor, that check costs as much
+as the copy.
+"""
 _SAMPLES = 64
 """About how many elements of a tensor are compared to detect a change."""
 
 
 class Staging:
-    """The copy of one share, which begins on the training thread and ends on a background thread."""
+    """Copies the tensors that this rank writes to one checkpoint.
+
+    The constructor copies some tensors on the training thread. `finish` copies the rest on a background
+    thread.
+    """
 
     def __init__(self, share: Share, trained: Iterable[torch.Tensor], unstable: Set[str]) -> None:
-        """Copy the share, except for large `trained` tensors whose names are not in `unstable`."""
+        """Copy the tensors of `share` that cannot wait, and leave the others for `finish`.
+
+        `trained` lists the tensors that should change only in the optimizer step. The large ones among them
+        can wait. The exceptions are named in `unstable`: the script has changed those tensors within a step
+        before.
+        """
         self._share = share
         memory = {leaf.tensor.untyped_storage().data_ptr() for leaf in flatten(list(trained))[1]}
         self._later = {
@@ -49,7 +63,11 @@ class Staging:
 
 
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the bytes of a few elements. Writes through `.data` do not change torch's version counter."""
+    """Return the bytes of a few evenly spaced elements of `tensor`.
+
+    Comparing two such samples can reveal that the tensor has changed. torch's version counter is not enough
+    for that, because it misses writes through `.data`.
+    """
     per_dim = max(2, round(_SAMPLES ** (1 / tensor.dim())))
     some = tensor.detach()[tuple(slice(None, None, -(-length // per_dim)) for length in tensor.shape)]
     return some.clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
