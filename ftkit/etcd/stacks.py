@@ -1,8 +1,10 @@
-"""Pass the stacks of a replica group's ranks from its keeper to an operator, through etcd.
+"""Send the Python stack traces of a replica group's ranks to the `ftkit stack` command, through etcd.
 
-The operator writes the request `control/stack/<replica_id>`, which needs the same access as a request to
-drain the group. The keeper replaces the request with a compressed answer. Both keys belong to the operator's
-lease, so they disappear when the operator's command exits or dies.
+The command writes a request to the key `control/stack/<replica_id>`. Writing this key needs the same etcd
+permissions as asking the group to leave the job. The group's helper process (the keeper) then deletes the
+request and writes a compressed answer to another key.
+
+Both keys are attached to the command's etcd lease. They therefore disappear when the command exits or dies.
 """
 
 from __future__ import annotations
@@ -18,14 +20,18 @@ from ftkit.etcd.keys import JobKeys, encode
 STACK = "stack"
 """The value of `Control.what` in a request for stacks."""
 MOST_BYTES = 100_000
-"""The size limit of a compressed answer. etcd keeps deleted values until it compacts its history."""
+"""The maximum size of a compressed answer.
+
+Answers must stay small, because even a deleted value takes up space until etcd compacts its history.
+"""
 _MOST_PLAIN_BYTES = 64 << 20
 
 
 def answer_key(keys: JobKeys, revision: int) -> str:
-    """Return the key of the answer to the request that was written at an etcd revision.
+    """Return the etcd key for the answer to a request. `revision` is the etcd revision of the request.
 
-    The key sorts after `timeline/`, so neither keepers nor dashboards receive the answer.
+    The key sorts after `timeline/`, which puts it outside the key ranges that keepers and dashboards watch.
+    Those processes therefore never receive the answer.
     """
     return f"{keys.prefix}traces/{revision}"
 
@@ -50,7 +56,11 @@ def unpack(value: bytes) -> list[str]:
 
 
 def answer(etcd: Etcd, keys: JobKeys, replica_id: str, revision: int, stacks: Sequence[str]) -> None:
-    """Replace the request that was written at `revision` with its answer, unless it has been withdrawn."""
+    """Write the stack traces to etcd and delete the request for them, in one transaction.
+
+    `revision` is the etcd revision of the request. Nothing is written if that request has been deleted or
+    overwritten in the meantime.
+    """
     request = etcd.get(keys.control_of(STACK, replica_id))
     if request is not None:
         # Without a lease, nothing would ever delete the answer.

@@ -11,15 +11,16 @@ from ftkit.etcd.settings import EtcdSettings
 
 
 def read_pem(path: str) -> bytes:
-    """Return the content of a PEM file without byte order marks, which gRPC cannot parse.
+    """Return the content of a PEM file, with all UTF-8 byte order marks removed.
 
-    Editors on Windows put such a mark at the start of a file. A bundle of several files may hold several.
+    gRPC cannot parse a file that contains such a mark. Editors on Windows put one at the start of a file. A
+    certificate bundle that was concatenated from several files may therefore contain several marks.
     """
     return Path(path).read_bytes().replace(codecs.BOM_UTF8, b"")
 
 
 def system_ca() -> str:
-    """Return the path of the system's certificate authorities."""
+    """Return the path of the operating system's file of trusted CA certificates."""
     paths = ssl.get_default_verify_paths()
     if not paths.cafile:
         raise ConfigError(

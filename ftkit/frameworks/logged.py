@@ -1,3 +1,3 @@
-"""Name the numbers about the job that the adapters add to the user's logger."""
+"""The names of the metrics that ftkit adds to the training logs of Lightning and Transformers."""
 
 REPLICAS, GOODPUT = "ftkit/replicas", "ftkit/goodput"

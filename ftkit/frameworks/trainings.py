@@ -1,4 +1,8 @@
-"""Give each training of one strategy or callback a checkpoint directory of its own."""
+"""Choose a separate checkpoint directory for each call of `fit` or `train` in a script.
+
+A script may train several times with the same ftkit strategy or callback. If the calls shared a directory,
+the second call would load the final checkpoint of the first call.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +13,13 @@ from ftkit.config import is_set
 
 
 def settings_of_training(settings: Mapping[str, Any], number: int) -> dict[str, Any]:
-    """Return the manager's arguments for a call of `fit` or `train`. The first call has the number 1.
+    """Return the keyword arguments for the `Manager` of one call of `fit` or `train`.
 
-    In a shared directory, the second call would load the final checkpoint of the first. The manager chooses
-    the same subdirectory by itself if `checkpoint_dir` is set in the environment.
+    `number` counts the calls, starting at 1. The first call uses `checkpoint_dir` itself. Later calls use its
+    subdirectory `training-<number>`, so that they do not load the checkpoint of an earlier call.
+
+    If `checkpoint_dir` is set by an environment variable, the arguments are returned unchanged. In that case
+    the `Manager` chooses the same subdirectory by itself.
     """
     directory = settings.get("checkpoint_dir")
     if number == 1 or not directory or is_set("checkpoint_dir"):

@@ -1,4 +1,8 @@
-"""Pass the ranks' reports about checkpoints on, and warn if a job without checkpoints has lost its state."""
+"""Track the job's checkpoints in the keeper, which is the helper process of a replica group.
+
+The ranks report to the keeper whether a checkpoint has succeeded, and this module publishes the result. It
+also warns the user when a job without checkpoints has lost all replicas and starts again at step 0.
+"""
 
 from __future__ import annotations
 
@@ -27,24 +31,36 @@ class CheckpointStatus:
         self._herald = herald
         self._publish = publish
         self.error = ""
-        """Why the group's last checkpoint has failed, or an empty string after a success."""
+        """The error message of this group's last checkpoint. It is empty if that checkpoint has succeeded."""
         self._has_finished = self._has_warned = False
         self._starts_over = False
-        """Whether the last quorum began at step 0 without a way to resume."""
+        """Whether the current replicas have started at step 0, with checkpoints turned off.
+
+        This is normal in a new job. In a job that has trained before, it means that the progress is lost. The
+        value is False if the earlier training had finished.
+        """
 
     def hear(self, report: CheckpointReport) -> None:
-        """Handle a rank's report."""
+        """Handle a rank's report that a checkpoint has succeeded or failed."""
         self.error = report.error
         self._herald.saved(report.step, report.error, report.failed_step)
         if report.publishes:
             self._publish(NewestCheckpoint(step=report.step, time=report.time))
 
     def look(self) -> None:
-        """Remember whether the job has finished, because the next quorum deletes that record from etcd."""
+        """Check whether etcd marks the job as finished, and remember the mark.
+
+        The mark is deleted when replicas next form a quorum (a set of replicas that train together). Starting
+        at step 0 after a finished job is expected, and must not cause the warning about lost state.
+        """
         self._has_finished = self._has_finished or self._view.finished is not None
 
     def offered(self, quorum: Quorum) -> None:
-        """Handle a quorum that the ranks are about to enter."""
+        """Check whether training is about to start again from step 0, and warn if progress was lost.
+
+        `quorum` is the set of replicas that will train together next. Earlier progress is known from the
+        records that exited replicas have left in etcd.
+        """
         if self._is_on:
             self._herald.saved(None, "")
         self._starts_over = quorum.newest() <= FRESH and not (self._is_on or self._has_finished)
@@ -52,7 +68,11 @@ class CheckpointStatus:
             self.trained_before(max((gone.version.step for gone in self._view.departed.values()), default=0))
 
     def trained_before(self, step: int) -> None:
-        """Warn once if the job has reached `step` before, and no member of the new quorum has any state."""
+        """Take note that the job once reached `step`, and warn if that progress is now lost.
+
+        The progress is lost if checkpoints are turned off and none of the current replicas has any training
+        state. The warning is logged only once.
+        """
         if self._starts_over and step > 0 and not self._has_warned:
             self._has_warned = True
             logger.warning(

@@ -12,7 +12,10 @@ logger = logging.getLogger(__name__)
 
 
 class SpaceWarner:
-    """Logs a warning when etcd is half full, and again for each further 5 % of its quota."""
+    """Logs warnings as etcd's database approaches its size limit.
+
+    The first warning comes at 50 % of the limit. Further warnings follow at 55 %, 60 % and so on.
+    """
 
     def __init__(self, etcd: Etcd) -> None:
         self._gauge = SpaceGauge(etcd)

@@ -1,7 +1,11 @@
-"""Keep the job's goodput totals in etcd, so that they survive a restart of all replicas.
+"""Store the job's goodput counters in etcd, so that they survive a restart of all replicas.
 
-The key has no lease. Only the quorum's first member writes it, together with its metrics and when it exits. A
-group reads the key only until it has committed steps. The etcd calls run on background threads.
+Goodput is the fraction of time that the job spends on useful training. The counters hold the productive
+seconds and the lost seconds. Their etcd key has no lease, so it never expires.
+
+Of the replica groups that train together, only the first one writes the key. It does so whenever it publishes
+its metrics, and when it exits. A group reads the key only while it has not yet committed steps itself. All
+etcd calls run on background threads.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
 _LAST_WRITE_S = 1.0
-"""The seconds that an exiting keeper waits for its last write."""
+"""How many seconds the process waits at exit for the final write to etcd."""
 
 
 class GoodputKey:
@@ -34,7 +38,10 @@ class GoodputKey:
         self._is_closed = False
 
     def read(self, answer: Callable[[Totals], None]) -> None:
-        """Call `answer` with the stored totals as soon as etcd answers, unless a read is in progress."""
+        """Read the counters from etcd on a background thread, and pass them to the callback `answer`.
+
+        The thread retries until etcd responds. This method does nothing if an earlier read is still running.
+        """
 
         def run() -> None:
             while not self._is_closed:
@@ -49,7 +56,10 @@ class GoodputKey:
             self._reader = _start(run)
 
     def write(self, totals: Totals) -> None:
-        """Store the totals if they have changed, unless a write is in progress."""
+        """Write the counters to etcd on a background thread.
+
+        The write is skipped if the counters have not changed, or if an earlier write is still running.
+        """
         if totals != self._submitted and (self._writer is None or not self._writer.is_alive()):
             self._submitted, self._writer = totals, _start(lambda: self._put(totals))
 
@@ -68,7 +78,11 @@ class GoodputKey:
         return decode("spent", found.key, found.value) or Totals(), found.mod_revision
 
     def _put(self, totals: Totals) -> None:
-        """Store the totals unless those of a later quorum are stored, as after a suspension of this group."""
+        """Write the counters to etcd, unless etcd already holds newer ones.
+
+        Counters are newer if they have a higher quorum id. For example, this replica group may have been
+        suspended while the other groups trained on. Its outdated counters must not overwrite theirs.
+        """
         try:
             stored, revision = self._get()
             if stored.quorum_id <= totals.quorum_id:

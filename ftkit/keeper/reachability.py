@@ -1,11 +1,14 @@
-"""Find out whether the other replica groups can connect to this one, and tell the user if they cannot.
+"""Check that the other replica groups can connect to this group, and tell the user if they cannot.
 
-The keeper asks a few peers to connect back to this group's addresses (`ftkit.groups.reach`). A new group
-requests its first quorum only after that, so a wrong address does not disturb the groups that are training.
-The check is repeated when the address changes, and when quorums fail without committing a step.
+The check runs in the keeper, which is the group's helper process. The keeper asks a few other groups (peers)
+to open a connection to this group's addresses. `ftkit.groups.reach` implements these requests.
 
-A connection must work in one direction and fail in the other to count against this group. If it fails in both
-directions, the cause may be a partition, and nobody exits.
+A new group asks to join the training only after the first check. A wrong address therefore does not disturb
+the groups that are already training. The check is repeated when this group's address changes. It is also
+repeated when several attempts to train together fail without committing a step.
+
+This group is considered unreachable only if it can connect to a peer, but the peer cannot connect back. A
+failure in both directions may be a network partition, so no group exits because of it.
 """
 
 from __future__ import annotations
@@ -30,16 +33,23 @@ logger = logging.getLogger(__name__)
 NUM_ASKED = 3
 REPEAT_S = 2.0
 PATIENCE_S = 10.0
-"""For how many seconds a group must be unreachable before it exits. A new pod's firewall rules need a moment.
+"""How many seconds a replica group must stay unreachable before it exits.
 
-A name that does not resolve gets `timeout` seconds, because DNS caches remember a missing name.
+The delay gives the firewall rules of a new pod time to take effect. If the group's host name does not
+resolve, the delay is at least the `timeout` setting. The reason is that DNS caches remember failed lookups.
 """
 MOST_LOST_S = 600.0
-"""A group that has trained for longer than this never exits, because its state would be lost with it."""
+"""The maximum number of seconds of training that may be thrown away because of a wrong address.
+
+An unreachable replica group that has trained for longer keeps running. Exiting would lose its training state.
+"""
 
 
 class Reachability:
-    """The state of one group's checks. All methods run on the keeper's event loop."""
+    """Checks whether other replica groups can connect to this group, and acts on the result.
+
+    The caller must use this object only from the event loop of the keeper, the group's helper process.
+    """
 
     def __init__(
         self,
@@ -51,45 +61,65 @@ class Reachability:
         changed: Callable[[], None],
         give_up: Callable[[str], None],
     ) -> None:
-        """Prepare the checks. `view` is the keeper's copy of the etcd keys.
+        """Prepare the checks.
 
-        `soon` schedules a call on the event loop. `changed` is called after each check, and `give_up` with a
-        message if the group must exit. A group that is not new has lost its keeper, and never exits.
+        Args:
+            settings: The job's settings.
+            view: The local copy of the job's etcd keys.
+            is_new: Whether the replica group has just started. It is False if the group was already running
+                and only its helper process (the keeper) was restarted. Such a group is never told to exit.
+            soon: Schedules a function call on the event loop.
+            changed: Called after each check.
+            give_up: Called with an error message if the group must exit.
         """
         self._settings, self._view = settings, view
         self._soon, self._changed, self._give_up = soon, changed, give_up
         self._own: Record | None = None
         self._is_held = is_new
-        """Whether the first request for a quorum is still held back."""
+        """Whether this new group must still wait before it asks to join the training. See `amend`."""
         self._was_reached = not is_new
         self._is_due = is_new
-        """Whether a check is needed as soon as there is a peer to ask."""
+        """Whether a check is needed. It stays needed while there is no other group to check with."""
         self._is_running = False
         self._next_at = 0.0
         """The earliest time for the next check. It is 0 until the current address has been checked."""
         self._failed: dict[str, tuple[str, Finding]] = {}
-        """The peers with which a connection failed in the last check, with their address and the finding."""
+        """The peers for which the last check found a connection failure, in either direction.
+
+        Maps the peer's replica id to the peer's address and the result of the check.
+        """
         self._unreachable_since: float | None = None
         self._is_at_fault = False
-        """Whether every check since `_unreachable_since` has shown that this group's own address is wrong."""
+        """Whether this group has confirmed by itself that its address is wrong.
+
+        A loopback address is an example. Every check since `_unreachable_since` must have confirmed the
+        fault.
+        """
         self._trains_since: float | None = None
         self._offered: Mapping[str, Record] = {}
         self._fruitless = 0
-        """The number of quorums that were offered since the last committed step."""
+        """How often the ranks have been given a new set of peers since they last committed a step.
+
+        Repeated attempts without progress suggest a network problem, so the third attempt triggers a check.
+        """
 
     def offered(self, offer: ev.Offer) -> None:
-        """Note that the ranks were offered a quorum."""
+        """Record that the ranks were given a new quorum, which is the set of replicas to train with."""
         self._offered = offer.records
         self._fruitless += 1
         self._is_due = self._is_due or self._fruitless > 2
 
     def trains(self) -> None:
-        """Note that the group has committed a step in its quorum."""
+        """Record that this group has committed a step with its current peers."""
         self._fruitless = 0
         self._trains_since = self._trains_since or time.monotonic()
 
     def look(self, own: Record) -> None:
-        """Start a check if one is due. `own` is this group's current record."""
+        """Start a check on a background thread if one is due.
+
+        `own` is this group's membership record, which contains its addresses. A change of the record makes a
+        new check due.
+        """
         if self._own is not None and own != self._own:
             self._is_due, self._next_at = True, 0.0
         self._own = own
@@ -103,7 +133,14 @@ class Reachability:
             self._conclude(own, {}, {})
 
     def amend(self, want: ev.Want) -> ev.Want | None:
-        """Return the request for a quorum with the peers that it must exclude, or None to hold it back."""
+        """Add the unreachable peers to this group's request for a quorum, and return the request.
+
+        A quorum is a set of replicas that train together. The added peers will not share a quorum with this
+        group.
+
+        Return None if a new group must not send its first request yet. The group waits until its first check
+        has finished. It also waits while it is unreachable, or while too few of its peers are reachable.
+        """
         members = self._view.members
 
         def has_address(name: str, address: str) -> bool:
@@ -121,12 +158,19 @@ class Reachability:
         return msgspec.structs.replace(want, unreached=tuple(sorted(apart | set(want.unreached) - moved)))
 
     def why_held(self) -> str:
-        """Return the reason why the group has not requested its first quorum, or "" if there is none."""
+        """Explain why this new group has not yet asked to join the training.
+
+        The message names the peers with which a connection has failed. It is empty if the group is not
+        waiting for such a connection.
+        """
         names = ", ".join(sorted(self._failed))
         return f"waiting for a working connection with {names}" if self._is_held and names else ""
 
     def _choose(self, own: Record) -> dict[str, Record]:
-        """Return the peers to ask. Peers on other hosts come first, and then the members of the quorum."""
+        """Choose up to `NUM_ASKED` peers that will be asked to connect to this group.
+
+        Peers on other hosts are preferred. Among those, peers that are currently training are preferred.
+        """
         if "#" not in own.rendezvous:  # Only a store with a token answers.
             return {}
         # A peer on this host and at this address proves nothing, unless the address leads somewhere else.
@@ -175,10 +219,13 @@ class Reachability:
         self._changed()
 
     def _unreachable(self, own: Record, refused: dict[str, Finding], blames_itself: bool) -> None:
-        """Report that no peer can connect to this group, and make the group exit if that loses little.
+        """Log that the peers cannot connect to this group, and make the group exit if that is safe.
 
-        `blames_itself` means that the group has found its address to be wrong without the help of a peer.
-        Only then may a group exit after it has trained, because any number of peers may share a fault (I13).
+        `refused` holds the results of the peers that failed to connect. `blames_itself` is True if this group
+        has also tested its own address and found it to be wrong.
+
+        A group that has already trained may exit only if `blames_itself` is True. The peers' results alone
+        are not enough, because all of those peers may have the same fault (invariant I13).
         """
         now, found = time.monotonic(), next(iter(refused.values()))
         names = ", ".join(sorted(refused))
@@ -202,7 +249,11 @@ def _is_neighbor(own: Record, other: Record) -> bool:
 
 
 def _advice(settings: Settings, found: Finding) -> str:
-    """Return which setting to change. `found.source` is an address that is known to lead to the peer."""
+    """Return the advice for the user on how to make this group reachable.
+
+    The advice may mention `found.source`. That is the local address from which this host has connected to the
+    peer, so it is a likely value for `FTKIT_BIND`.
+    """
     firewall = "If the address is right, open this host's firewall to the other replicas on all TCP ports"
     if found.source in ("", host_of(found.address)):
         return f"Set FTKIT_BIND to an interface or a subnet that the peers can reach. {firewall}"
@@ -214,7 +265,10 @@ def _advice(settings: Settings, found: Finding) -> str:
 
 
 def _describe_pair(own: Record, name: str, found: Finding) -> str:
-    """Describe a failed connection for which either side may be responsible."""
+    """Return the warning for a failed connection between this group and the peer `name`.
+
+    The warning tells the user to check both hosts, because either one may be misconfigured.
+    """
     source, target = (name, own.replica_id) if found.outcome is Outcome.NOT_BACK else (own.replica_id, name)
     return (
         f"{source} cannot connect to {target} at {found.address} ({found.error}), so they do not train "

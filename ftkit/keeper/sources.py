@@ -1,4 +1,7 @@
-"""Choose the training replicas from which a new replica copies unchanged tensors before it joins."""
+"""Choose the running replicas from which a new replica downloads tensors before it joins the job.
+
+Tensors that training does not change, such as frozen weights, can be copied while the others keep training.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,13 @@ MAX_SOURCES = 3
 
 
 def choose_sources(view: View, own: Record, rank: int) -> Sources:
-    """Return a few live members of the current quorum, for the rank `rank` of the replica `own`.
+    """Return up to `MAX_SOURCES` replicas from which one rank of a new replica can download tensors.
 
-    Members that shard the model as `own` does come first. The order also depends on the asking replica, so
-    that several new replicas use different sources.
+    `own` is the membership record of the new replica, and `rank` is the rank that will download. Only live
+    replicas that are currently training are chosen.
+
+    Replicas with the same sharding layout as the new replica are preferred. Ties are broken by a hash that
+    includes the new replica's id. Several new replicas therefore tend to use different sources.
     """
     if view.quorum is None:
         return Sources(0, ())

@@ -1,4 +1,7 @@
-"""Deliver the stacks of a replica group's ranks to the keeper's log, or to an operator who asks for them."""
+"""Handle requests for the Python stack traces of a replica group's ranks.
+
+The traces go either to the log of the group's helper process (the keeper), or to the `ftkit stack` command.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ logger = logging.getLogger(__name__)
 
 
 class StackRequests:
-    """The keeper's service for stacks. It works on background threads, so it never blocks the event loop."""
+    """Collects the ranks' stack traces on request, and logs them or sends them to `ftkit stack`.
+
+    The work is done on background threads, so it never blocks the event loop of the calling process.
+    """
 
     def __init__(self, etcd: Etcd, keys: JobKeys, replica_id: str, num_ranks: int) -> None:
         self._etcd, self._keys, self._replica_id = etcd, keys, replica_id
@@ -28,7 +34,7 @@ class StackRequests:
         return self.collector.start(self._log)
 
     def note(self, event: ev.Event) -> None:
-        """Answer `ftkit stack` if this etcd event contains its request."""
+        """Check whether an etcd event holds a request from `ftkit stack` for this group, and answer if so."""
         if not isinstance(event, ev.Listed | ev.Changed) or event.section != "control":
             return
         for change in event.found if isinstance(event, ev.Listed) else (event,):

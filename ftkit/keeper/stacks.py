@@ -1,11 +1,14 @@
-"""Collect the Python stacks of a replica group's ranks, on any node, even if a rank hangs holding the GIL.
+"""Collect the Python stack traces of all ranks of a replica group, even from a rank that hangs.
 
-Each rank keeps a separate connection to its keeper for this purpose. The keeper sends one byte, and a thread
-of the rank answers with the stacks. That thread cannot run while another thread holds the GIL. The keeper
-then raises a signal in the rank, and `faulthandler` writes the stacks to the same connection without the GIL.
+The traces are collected by the keeper, which is the group's helper process. Each rank has a separate
+connection to the keeper for this purpose. There are two ways to get an answer:
 
-The keeper cannot send a signal to another node. It sends TCP urgent data instead, which makes that node's
-kernel raise SIGURG.
+1. The keeper sends one byte. A background thread in the rank replies with the traces.
+2. That thread cannot run if another thread hangs while holding the GIL. The keeper then sends a signal to
+   the rank. `faulthandler` handles the signal without the GIL, and writes the traces to the same connection.
+
+The keeper cannot send a signal to a rank on another node. It sends TCP urgent data instead, which makes the
+kernel of that node raise SIGURG in the rank.
 
 The signal is only a fallback, because its handler may crash a process whose threads are running Python code.
 """
@@ -32,9 +35,15 @@ from ftkit.keeper.processes import handles_signal, pid_space, process_state
 from transport.net import Connection, cut
 
 PATIENCE_S = 1.0
-"""The seconds that a rank gets to answer, before and again after the signal."""
+"""How many seconds to wait for a rank's answer.
+
+A rank that stays silent is sent a signal, and then gets the same time again.
+"""
 _QUIET_S = 0.3
-"""The seconds of silence that end the output of the signal handler, which has no end marker."""
+"""After this many seconds without new data, a partly received answer counts as complete.
+
+This is needed because `faulthandler` does not mark the end of its output.
+"""
 _MOST_BYTES = 1 << 20
 _ASK, _END = b"?", b"\0"
 _STDERR = 2
@@ -42,7 +51,10 @@ _F_SETOWN_EX, _F_OWNER_TID = 15, 0
 
 
 def _stack_signal() -> int:
-    """Return the signal for ranks on the keeper's node. Schedulers and frameworks do not use it."""
+    """Return the signal that makes a rank on this node dump its stack traces.
+
+    It is a real-time signal that schedulers and training frameworks do not use.
+    """
     return signal.SIGRTMIN + 11
 
 
@@ -63,31 +75,46 @@ def own_stacks() -> str:
 
 
 def _tidy(dump: str) -> str:
-    """Put the main thread first, and drop the thread that wrote the dump."""
+    """Reorder a `faulthandler` dump so that the main thread comes first.
+
+    The thread that wrote the dump is left out.
+    """
     threads = reversed(dump.strip().split("\n\n"))
     return "\n\n".join(thread for thread in threads if not thread.startswith("Current thread"))
 
 
 class _Greeting(msgspec.Struct, frozen=True):
-    """The first message on a rank's connection for stacks."""
+    """The message with which a rank identifies itself when it opens its connection for stack traces."""
 
     rank: int
     pid: int
     pids: str
     thread: int
-    """The kernel's id of the thread that receives the signal. The script's system calls stay undisturbed."""
+    """The kernel's id of the rank's background thread that answers requests for stack traces.
+
+    The signal is sent to this thread only, so it does not interrupt system calls of the training script.
+    """
 
 
 class StackResponder:
-    """The thread of a rank that answers its keeper's requests for stacks."""
+    """A background thread in a rank that sends the rank's stack traces on request.
+
+    The requests come from the keeper, which is the helper process of the replica group.
+    """
 
     _lock: ClassVar = threading.Lock()
     _newest: ClassVar[StackResponder | None] = None
-    """The responder to which the signal handlers write. A process has only one handler per signal."""
+    """The most recently connected instance. The signal handlers write the stack traces to its socket.
+
+    A process has only one handler per signal, so the handlers cannot serve several instances.
+    """
     _signals: ClassVar[set[int]] = set()
 
     def __init__(self, rank: int, connect: Callable[[bytes], Connection]) -> None:
-        """Connect to the keeper. `connect` takes the first message, and may raise OSError."""
+        """Start the thread, install the signal handlers and connect to the keeper process.
+
+        `connect` opens the connection. Its argument is the first message to send. It may raise OSError.
+        """
         self._sock: socket.socket | None = None
         self._connected = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ftkit-stacks", daemon=True)
@@ -155,7 +182,11 @@ class _Answer:
             self._lose()
 
     def insist(self) -> None:
-        """Raise the signal in a rank that has not answered."""
+        """Make a rank that has not answered dump its stack traces, by sending it a signal.
+
+        A rank on another node is sent TCP urgent data, which raises SIGURG there. A suspended rank on this
+        node gets no signal, and is reported as suspended.
+        """
         is_local = self._rank.pids == pid_space()
         if is_local and process_state(self._rank.pid) in ("T", "t"):
             self._note, self.is_over = "The process is suspended (SIGSTOP or a debugger).", True
@@ -194,7 +225,11 @@ class _Answer:
 
 
 class StackCollector:
-    """The keeper's ends of the ranks' connections. All methods are thread-safe."""
+    """Requests stack traces from all ranks of a replica group, and gathers the answers.
+
+    It runs in the group's helper process (the keeper), and holds one connection per rank. All methods are
+    thread-safe.
+    """
 
     def __init__(self, num_ranks: int) -> None:
         self._num_ranks = num_ranks
@@ -202,7 +237,10 @@ class StackCollector:
         self._lock = threading.Lock()
 
     def add(self, sock: socket.socket, greeting: bytes) -> None:
-        """Keep a non-blocking connection that a `StackResponder` has opened."""
+        """Register the connection that a rank's `StackResponder` has opened.
+
+        `sock` must be non-blocking. `greeting` is the rank's first message, which identifies the rank.
+        """
         rank = msgspec.json.decode(greeting, type=_Greeting)
         self._ranks[rank.rank] = sock, rank
 

@@ -8,14 +8,22 @@ OWN_LABEL = "ftkit"
 """The label of the launcher's own messages."""
 
 _positions: dict[str | None, tuple[int | None, int | None]] = {}
-"""The quorum id and step that each replica has last logged. The key None stands for any replica."""
+"""Maps each replica id to the quorum id and the step number in that replica's latest log line.
+
+These values are added to plain text lines when they are converted to JSON. The key None holds the latest
+values from any replica.
+"""
 
 
 def as_json(launcher: Origin, label: str, text: str) -> str:
-    """Return a line as JSON. `label` is `OWN_LABEL`, `<replica>` or `<replica>/<rank>`.
+    """Convert one line of output to a JSON log record.
 
-    A trainer writes JSON itself once it has created its `Manager`. Its earlier output, and the output of C
-    libraries and child processes, is wrapped here.
+    `label` tells where the line comes from. It is `OWN_LABEL` for the launcher, and `<replica>` or
+    `<replica>/<rank>` for a training process.
+
+    A training process logs JSON by itself once it has created its `Manager`. Such lines are returned
+    unchanged. Its earlier output is plain text and needs converting. So does the output of C libraries and
+    child processes.
     """
     name, _, rank = label.partition("/")
     if label == OWN_LABEL:

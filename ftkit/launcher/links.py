@@ -1,8 +1,11 @@
-"""Connect the `ftkit run` commands of a replica group that spans several nodes.
+"""Network connections between the nodes of one replica group, each of which runs `ftkit run`.
 
-Node 0 listens, and every other node connects to it. A connection lasts for one run of the group, so a node
-that a scheduler has restarted never mixes with the nodes of the previous run. Both classes are polled from
-one thread, and return what they have received as (node, message) pairs.
+Node 0 listens (`FirstNode`), and every other node connects to it (`OtherNode`). The connections are closed
+when the group exits, and a restarted group opens new ones. A node that a scheduler has restarted therefore
+never joins nodes that are left over from before the restart.
+
+Both classes are used from a single thread. Their `poll` methods return the received messages as (node,
+message) pairs.
 """
 
 from __future__ import annotations
@@ -27,7 +30,11 @@ _LOST_S = 30
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """A node's first message, which gives its rank and the shape that it expects the group to have."""
+    """The first message that a node sends to node 0.
+
+    `node` is the sender's node rank. `nodes` and `nproc` are its values of `--nnodes` and `--nproc-per-node`.
+    Node 0 checks that they match its own values.
+    """
 
     node: int
     nodes: int
@@ -35,17 +42,26 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
 
 
 class Start(msgspec.Struct, frozen=True, tag="start"):
-    """Node 0's message that all nodes are present. `port` is the port of the ranks' rendezvous."""
+    """The message with which node 0 tells the other nodes to start their ranks.
+
+    It is sent once all nodes have connected. `port` is the port on which the ranks rendezvous.
+    """
 
     port: int
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
-    """A node's view of how the group is ending."""
+    """A message with what the sending node knows about why its replica group is exiting.
+
+    For example, a node sends it when one of its ranks fails, so that the other nodes stop their ranks too.
+    """
 
     outcome: Outcome
     is_last: bool = False
-    """Whether the node's ranks have all exited. From node 0, it means that the whole group has exited."""
+    """Whether this is the sender's final report, which it sends after all of its ranks have exited.
+
+    Node 0 waits for the other nodes first. Its final report therefore means that the whole group has exited.
+    """
 
 
 class Lost(msgspec.Struct, frozen=True, tag="lost"):
@@ -60,7 +76,11 @@ _DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
 
 @dataclass(frozen=True)
 class Meeting:
-    """The address of a group's node 0, and the key that only the nodes of this group share."""
+    """What the nodes of a replica group need to connect to their node 0.
+
+    `host` and `port` are the address of node 0. `key` authenticates the connection, and differs between
+    groups.
+    """
 
     host: str
     port: int
@@ -77,7 +97,10 @@ class FirstNode:
         self._nodes: dict[net.Peer, int] = {}
         self._received: list[tuple[int, Message]] = []
         self.is_open = True
-        """Whether nodes may still join. A node that is turned away keeps trying, and joins the next run."""
+        """Whether node 0 still accepts new nodes.
+
+        A rejected node keeps trying to connect. It is accepted once the replica group has been restarted.
+        """
         # A host's own name often resolves to a loopback address there, so listen on all addresses.
         everywhere = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
         host = meeting.host if is_loopback(meeting.host) else everywhere
@@ -128,7 +151,7 @@ class FirstNode:
 
 
 class OtherNode:
-    """The connection of any other node to node 0."""
+    """The connection to node 0, as used by each of the other nodes."""
 
     def __init__(self, meeting: Meeting, hello: Hello) -> None:
         self._meeting = meeting

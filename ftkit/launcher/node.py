@@ -1,8 +1,10 @@
-"""Decide what `ftkit run` does on one node: when to start and stop its ranks, and how to exit.
+"""Decide when `ftkit run` starts and stops the ranks on its node, and with which code it exits.
 
-This is a pure state machine, like the one in `group`. The ranks start when all nodes of the replica group are
-present, and a failure on any node stops the ranks on all of them. Node 0 collects the nodes' reports and
-announces the outcome, so all nodes exit with the same code. A scheduler then restarts all of them or none.
+This module is a state machine without I/O, like `ftkit.launcher.group`. The ranks start once all nodes of the
+replica group have connected. A failure on any node stops the ranks on all nodes.
+
+Node 0 collects a report from every node, and then sends the combined result back. All nodes therefore exit
+with the same code, so a scheduler restarts either all of them or none. The phases are::
 
     waiting ── all nodes are present ──> running ── a failure, or stop ──> ending ── all ranks gone ──> over
 """
@@ -18,27 +20,45 @@ from ftkit.launcher.links import Hello, Lost, Message, Report, Start
 from ftkit.launcher.outcome import Outcome
 
 Effect: TypeAlias = "Act | Start | Report | str"
-"""An action on this node's ranks, a message for the connected nodes, or a message for the user."""
+"""Something that the state machine asks its caller to do.
+
+An `Act` starts or stops this node's ranks. A `Start` or `Report` must be sent to the connected nodes. A
+string must be shown to the user.
+"""
 LAST_REPORT_S = 30.0
-"""The seconds after a failure for which a node waits for the others, which may be suspended."""
+"""How many seconds a node waits after a failure for the other nodes to confirm their exit.
+
+The wait is limited because a suspended node would never answer.
+"""
 
 
 class NodeMachine:
-    """One run of a replica group, as one of its nodes sees it."""
+    """The state machine of one node, from the start of its replica group until the group exits."""
 
     def __init__(self, me: Hello, *, port: int, give_up_at: float) -> None:
-        """Wait until `give_up_at` for the other nodes. Only node 0's `port` is used for the ranks."""
+        """Create the state machine, which begins by waiting for the other nodes.
+
+        `me` describes this node. The node fails if the others have not connected by the time `give_up_at`.
+        `port` is the port for the ranks' rendezvous. All nodes end up using the value of node 0.
+        """
         self.me = me
         self.port = port
         self.phase = Phase.WAITING
         self.outcome = Outcome()
         self._due = give_up_at
-        """The time at which to stop waiting for the other nodes, or to kill the remaining ranks."""
+        """The next deadline.
+
+        Before the ranks start, it is the time by which all nodes must have connected. After a failure, it is
+        the time at which the remaining ranks are killed.
+        """
         self._waits_until = math.inf
-        """The time at which to stop waiting for the other nodes' last reports."""
+        """The time at which this node stops waiting for the other nodes to confirm their exit."""
         self._alive: set[int] = set()
         self._others: set[int] = set()
-        """The nodes from which this node still expects a last report."""
+        """The connected nodes that have not yet reported that their ranks have exited.
+
+        Node 0 tracks all other nodes here. The other nodes track only node 0.
+        """
         self._has_reported = False
 
     def missing(self) -> list[int]:
@@ -61,7 +81,11 @@ class NodeMachine:
         return [f"grace period over, killing rank {ranks}", Act.KILL] if ranks else []
 
     def stop(self, now: float) -> list[Effect]:
-        """Ask the group to leave. The ranks get no deadline, because the scheduler sets its own."""
+        """Handle a stop signal: ask the ranks on all nodes to leave the job.
+
+        The ranks are not killed if they take long, because the scheduler enforces its own deadline. If the
+        ranks have not started yet, only this node exits.
+        """
         if self.phase is not Phase.WAITING:
             return self._learn(Outcome(asked=True), now)
         self.note(Outcome(asked=True))
@@ -69,7 +93,7 @@ class NodeMachine:
         return []
 
     def note(self, outcome: Outcome) -> None:
-        """Add information to the outcome that requires no action."""
+        """Merge new facts into `self.outcome`, without stopping any rank or notifying other nodes."""
         self.outcome = self.outcome.merge(outcome)
 
     def rank_exited(self, rank: int, code: int, now: float) -> list[Effect]:
@@ -114,7 +138,10 @@ class NodeMachine:
         return [Act.SPAWN]
 
     def _learn(self, outcome: Outcome, now: float) -> list[Effect]:
-        """Add to the outcome. After a failure or a stop signal, stop the ranks and tell the other nodes."""
+        """Merge a failure or a stop request into `self.outcome`, and return the resulting actions.
+
+        If the information is new, the connected nodes are told and this node's ranks are asked to stop.
+        """
         before = self.outcome
         self.note(outcome)
         if self.phase is Phase.WAITING:
@@ -134,7 +161,11 @@ class NodeMachine:
         return effects
 
     def _finish(self) -> list[Effect]:
-        """Send the last report once the ranks have exited. Node 0 first waits for all other reports."""
+        """Return this node's final report if it is time to send it, or else an empty list.
+
+        The report is due once all ranks of this node have exited. Node 0 also waits for the final reports of
+        all other nodes, because its report holds the result for the whole group.
+        """
         if self._alive or self.phase in (Phase.WAITING, Phase.OVER):
             return []
         if not self._others:

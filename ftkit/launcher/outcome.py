@@ -13,12 +13,18 @@ from ftkit.errors import FINAL_EXIT, LEFT_EXIT
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known so far about the end of a replica group. The group's nodes send it to each other."""
+    """The facts that determine the exit code of a replica group, as far as they are known yet.
+
+    The nodes of the group exchange these records and combine them with `merge`.
+    """
 
     code: int = 0
-    """The exit code of the rank that failed first, or 0. As in a shell, signal n gives 128 + n."""
+    """The exit code of the first rank that failed, or 0 if no rank has failed.
+
+    If a signal killed the rank, the code is 128 plus the signal number, as in a shell.
+    """
     cause: str = ""
-    """The description of that failure."""
+    """A description of the failure that `code` belongs to, for the user."""
     asked: bool = False
     """Whether a signal or an operator has asked the group to leave."""
     finished: bool = False
@@ -27,10 +33,12 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the checkpoint of the group's last step has failed."""
 
     def merge(self, later: Outcome) -> Outcome:
-        """Return this outcome combined with a later one.
+        """Return the combination of this outcome and a later one.
 
-        The first failure counts, because it causes the others. Exit code 2 is the exception. A rank that
-        reports a wrong setting may exit more slowly than the ranks that merely notice its departure.
+        The exit code of the earlier failure is kept, because that failure usually causes the later ones.
+
+        The exception is exit code 2, which replaces any other code. A rank uses this code to report a wrong
+        setting. Other ranks fail when that rank disconnects, and their processes may happen to exit first.
         """
         counts = later if not self.code or later.code == FINAL_EXIT != self.code else self
         return Outcome(

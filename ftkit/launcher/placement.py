@@ -1,7 +1,8 @@
-"""Work out which replica group and which of its nodes a scheduler has started this process for.
+"""Find the replica group and the node rank of this process from the scheduler's environment variables.
 
-A scheduler numbers its tasks: Slurm the tasks of one `srun`, and Kubernetes the pods of an indexed Job. Each
-run of `nodes` consecutive tasks forms one replica group. The caller passes the environment in.
+Slurm numbers the tasks of an `srun` command, and Kubernetes numbers the pods of an indexed Job. Consecutive
+numbers form a replica group. With two nodes per group, for example, tasks 0 and 1 are group 0, and tasks 2
+and 3 are group 1. The caller provides the environment variables.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from ftkit.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Placement:
-    """The place of one `ftkit run` command in the job. None means that the value is unknown."""
+    """The replica group and the node that one `ftkit run` command is responsible for.
+
+    A field is None if its value is unknown.
+    """
 
     replica_id: str | None = None
     index: int | None = None
@@ -31,7 +35,10 @@ class Placement:
 
 
 def find_placement(environ: Mapping[str, str], nodes: int | None) -> Placement:
-    """Return what the scheduler's variables say, for replica groups of `nodes` nodes (None: not given)."""
+    """Return this process's replica group and node rank, based on the Slurm or Kubernetes variables.
+
+    `nodes` is the number of nodes per replica group. It is None if the user has not passed `--nnodes`.
+    """
     # A Slurm cluster may itself run in Kubernetes, so Slurm comes first.
     if environ.get("SLURM_JOB_ID"):
         found = _in_slurm(environ, nodes)

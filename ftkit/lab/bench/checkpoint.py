@@ -1,8 +1,14 @@
-"""`ftkit bench checkpoint`: measure checkpoints beside `torch.save` and `torch.distributed.checkpoint`.
+"""`ftkit bench checkpoint`: compare ftkit's checkpoints with those of torch.
 
-For each size, one process times torch's methods. Then a real job writes checkpoints of the same tensors, is
-killed, and resumes with an empty etcd. At the end, a small job is killed again and again, and its result is
-compared with that of an undisturbed run.
+Torch's methods are `torch.save` and `torch.distributed.checkpoint`. The benchmark does the following for each
+size of the training state:
+
+1. A single process saves and loads the tensors with each of torch's methods.
+2. A real ftkit job writes checkpoints of the same tensors, and exits abruptly.
+3. A second job starts with an empty etcd, and resumes from the newest checkpoint.
+
+Finally, a small job is killed and resumed many times. Its result is compared with that of an uninterrupted
+run.
 """
 
 from __future__ import annotations
@@ -26,7 +32,10 @@ _TORCH = ("torch.save", "dcp.save", "dcp.async_save")
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Return the times in seconds and the memory in MiB. Times are medians over `args.reps` checkpoints."""
+    """Run the benchmark and return its results.
+
+    Times are in seconds, and memory is in MiB. The times for saving are medians over `args.reps` checkpoints.
+    """
     rows: list[Row] = []
     goals: list[Row] = []
     for mib in args.sizes:
@@ -53,7 +62,13 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _ratios(found: Row, share_mib: float) -> Row:
-    """Compare ftkit's figures with the best of torch's, and its memory with a replica's share."""
+    """Return ftkit's measurements as ratios to reference values. Lower is better.
+
+    - The pause in training is divided by that of `dcp.async_save`.
+    - The time until the checkpoint is on disk is divided by that of torch's fastest method.
+    - The time to resume is divided by that of `dcp.load`.
+    - The extra memory is divided by `share_mib`, the size of the state divided by the number of replicas.
+    """
     own = found["ftkit"]
     ratios = {
         "stall_to_async_save": own["stall_s"] / found["dcp.async_save"]["stall_s"],
@@ -66,7 +81,10 @@ def _ratios(found: Row, share_mib: float) -> Row:
 
 
 def _run(module: str, **flags: object) -> Any:
-    """Run a module without the user's settings, and return the JSON that it prints."""
+    """Run a Python module in a subprocess, and return the JSON that it prints.
+
+    The subprocess does not inherit the user's ftkit settings from the environment.
+    """
     command = [sys.executable, "-m", module, write_flags(**flags)]
     pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(
@@ -82,7 +100,10 @@ def _run(module: str, **flags: object) -> Any:
 
 
 def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
-    """Run one job that saves and one that resumes. Each figure is that of the slowest or largest replica."""
+    """Measure ftkit's checkpoints: run one job that saves them, and then one job that resumes from them.
+
+    Every replica takes its own measurements. The result holds the worst value among the replicas.
+    """
     found = {}
     for kind in ("save", "resume"):
         with EtcdServer(data_dir=folder / f"etcd-{kind}") as etcd:

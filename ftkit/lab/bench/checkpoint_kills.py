@@ -1,8 +1,10 @@
-"""The part of `ftkit bench checkpoint` that ends all replicas at random moments and resumes the job.
+"""The part of `ftkit bench checkpoint` that repeatedly kills a whole job and resumes it from a checkpoint.
 
-Each round starts with an empty etcd and a random number of replicas. The replicas are forked from a process
-that has imported torch, so a round takes seconds. Checkpoints follow each other without a pause, so most
-kills interrupt one.
+One round starts the job with an empty etcd, lets it train briefly, and ends all replicas at a random moment.
+Rounds that end with SIGKILL use a random number of replicas. The job writes checkpoints continuously, so most
+kills interrupt a checkpoint.
+
+The replicas are forked from a process that has already imported torch. A round therefore takes only seconds.
 """
 
 from __future__ import annotations
@@ -33,10 +35,10 @@ from ftkit.lab.job import PATIENCE_S
 
 GLOBAL_BATCH = 24
 STEPS_PER_ROUND = 8
-"""A round is ended after at most this many steps."""
+"""The job is killed after a random number of steps, from 1 up to this number."""
 STEP_S = 0.03
 TERMINATE_EVERY = 5
-"""After this many rounds with SIGKILL, one more round ends with SIGTERM."""
+"""After every this many kills with SIGKILL, the job is run once more and stopped with SIGTERM."""
 
 
 def _exit_with_parent() -> None:
@@ -83,12 +85,18 @@ class Job:
         self._folder, self._steps = folder, steps
         self._directory = folder / "checkpoints"
         self.samples: dict[int, list[int]] = {}
-        """The samples of each step, without the steps that a later round has repeated."""
+        """Maps each step number to the indices of the samples that the step has trained on.
+
+        A restart repeats the steps after the last checkpoint. Only the last execution of a step is kept here.
+        """
         self._processes: list[Any] = []
 
     @contextmanager
     def running(self, groups: int, *, pause_s: float = 0.0, saves: bool = True) -> Iterator[None]:
-        """Run the replicas during a block. They are killed at its end if they are still running."""
+        """Start etcd and `groups` replicas, and let them run for the duration of the `with` block.
+
+        Replicas that are still running at the end of the block are killed.
+        """
         (self._folder / "log.jsonl").write_bytes(b"")
         etcd = EtcdServer(data_dir=self._folder / "etcd")
         etcd.start()
@@ -123,7 +131,7 @@ class Job:
         self.samples = {step: used for step, used in self.samples.items() if step < min(trained)} | trained
 
     def trained(self) -> dict[int, list[int]]:
-        """Return the samples of each step that the current round has committed."""
+        """Return the sample indices of each step that was committed since the job was last started."""
         found: dict[int, list[int]] = {}
         for line in (self._folder / "log.jsonl").read_text().split("\n")[:-1]:
             step, samples = json.loads(line)
@@ -157,7 +165,7 @@ class Job:
         return load_file(self._folder / "trainer-0.safetensors")
 
     def stored(self) -> tuple[int, set[str]]:
-        """Return the step of the newest checkpoint, and the folders of the interrupted ones."""
+        """Return the newest complete checkpoint's step, and the folders of later, incomplete ones."""
         checkpoints = CheckpointStore(self._directory).checkpoints()
         step, names = max((one.step for one in checkpoints), default=0), {one.name for one in checkpoints}
         found = [FOLDER.fullmatch(path.name) for path in self._directory.glob("*")]
@@ -165,7 +173,11 @@ class Job:
 
 
 def measure(args: Any) -> Row:
-    """Run the rounds, and compare the final weights and the used samples with an undisturbed run."""
+    """Kill and resume a job many times, and check that the interruptions did not affect its training.
+
+    The final weights are compared with those of an uninterrupted run. The result also tells whether each
+    sample was used exactly once.
+    """
     rng, folder = random.Random(args.seed), Path(args.out)
     signals = []
     for number in range(1, args.rounds + 1):

@@ -28,7 +28,11 @@ def _tensors(mib: int) -> dict[str, torch.Tensor]:
 
 
 def _change(tensors: dict[str, torch.Tensor]) -> None:
-    """Change a few elements in every chunk of every tensor, so that a checkpoint can reuse nothing."""
+    """Modify one element in every MiB of each tensor.
+
+    A checkpoint can reuse data that has not changed since the previous checkpoint. The modification prevents
+    that, so every checkpoint has to write the whole state.
+    """
     for tensor in tensors.values():
         tensor[:: 1 << 18].add_(1)
 
@@ -38,7 +42,10 @@ def _mib(spent: Spent) -> float | None:
 
 
 def with_torch(args: Any) -> Row:
-    """Time torch's methods in turns. Each has all cores, and nothing else runs meanwhile."""
+    """Measure saving and loading with `torch.save`, `dcp.save` and `dcp.async_save`.
+
+    The methods take turns, `args.reps` times each. Only one runs at a time, so it can use all CPU cores.
+    """
     import torch.distributed.checkpoint as dcp
 
     state, folder = _tensors(args.mib), Path(args.out) / "torch"
@@ -77,7 +84,11 @@ def with_torch(args: Any) -> Row:
 
 
 class Replica:
-    """A tiny model whose optimizer holds the large state. A step sleeps, as if a GPU were computing."""
+    """A replica with a large training state and almost no computation.
+
+    The model is tiny. The large tensors are stored in the optimizer's state. Each step sleeps to imitate the
+    time that a GPU would spend computing.
+    """
 
     def __init__(self, args: Any) -> None:
         torch.set_num_threads(1)
@@ -109,9 +120,10 @@ class Replica:
         return [event.detail for event in self._events if event.kind == kind]
 
     def save(self) -> Row:
-        """Train while checkpoints are written in the background.
+        """Train while `args.reps` checkpoints are written in the background, and return their cost.
 
-        The stall is the time by which all steps during a checkpoint together exceed as many ordinary steps.
+        `stall_s` is the training time that each checkpoint has cost. For example, three steps may run during
+        a checkpoint and each take 10 ms longer than usual. The stall is then 30 ms.
         """
         for _ in range(QUIET_STEPS):
             self.step()

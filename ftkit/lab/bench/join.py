@@ -1,8 +1,11 @@
-"""`ftkit bench join`: measure what a join costs the other replicas when most of the model is frozen.
+"""`ftkit bench join`: measure how much a joining replica slows down the other replicas.
 
-The model has small trained adapters between large frozen tensors, as in LoRA. Each trial kills one group and
-lets it rejoin, first without the frozen tensors and then with them. The other groups time their steps from
-commit to commit, from the start of the new process until it has committed a few steps.
+The model has large frozen tensors and small trainable adapters, as in LoRA. Each trial kills a replica group
+and lets it rejoin, in two variants. In the first variant, the restarted group must copy the frozen tensors
+from its peers. In the second, it already has them.
+
+The benchmark measures the step times of the other groups. The measurement begins when the new process starts.
+It ends when that process has committed a few steps.
 """
 
 from __future__ import annotations
@@ -25,7 +28,11 @@ STEPS = 10
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Let a group rejoin `args.trials` times with and without the frozen tensors, and return the medians."""
+    """Run the benchmark and return its results, including the medians over the trials.
+
+    A group is killed and rejoins `2 * args.trials` times. In half of these restarts it already has the frozen
+    tensors, and in the other half it must copy them.
+    """
     if args.link and (why_not := missing()):
         raise ConfigError(f"--link needs network namespaces: {why_not}")
     link = {"bytes_per_s": args.link * 1e6 / 8} if args.link else {}
@@ -67,7 +74,10 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _trial(job: ChaosJob, victim: str, limit_s: float) -> Row:
-    """Kill a group, and measure its return."""
+    """Kill the replica group `victim`, wait until it trains again, and return the measurements.
+
+    They include the longest step of the other groups, the bytes copied, and the time to rejoin.
+    """
     history, groups = job.history, len(job.names)
     old = history.newest_life(victim)
     job.victim(victim).strike("kill")

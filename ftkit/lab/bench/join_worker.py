@@ -14,13 +14,17 @@ from ftkit.lab.bench.figures import read_flags
 from ftkit.lab.bench.trainer import open_journal, place_of
 
 WIDTH, TOTAL_RANK = 288, 256
-"""The width of the model, and the sum of its adapters' ranks. With Adam, the trained state has 1.8 MB."""
+"""The model's hidden size, and the sum of the LoRA ranks of all layers.
+
+With these values, the trainable weights and their Adam state together take 1.8 MB.
+"""
 
 
 class Adapted(nn.Module):
-    """A frozen matrix with a trained low-rank adapter.
+    """A layer with a frozen weight matrix and a trainable low-rank adapter, as in LoRA.
 
-    The forward pass uses only the first rows of the matrix, so the step time does not depend on its size.
+    The forward pass uses only the first `WIDTH` rows of the matrix. The matrix can therefore be made larger
+    without slowing down the step.
     """
 
     def __init__(self, nbytes: int, rank: int, *, is_loaded: bool) -> None:
@@ -37,7 +41,11 @@ class Adapted(nn.Module):
 
 
 def train(args: Any) -> None:
-    """Train forever. If the file `args.lacks` exists, start with zeros in place of the frozen tensors."""
+    """Train until the process is killed.
+
+    If the file `args.lacks` exists, the frozen tensors start as zeros. The replica must then copy their real
+    values from its peers.
+    """
     torch.manual_seed(0)
     nbytes, is_loaded = args.frozen_mib * 2**20 // args.layers, not Path(args.lacks).exists()
     rank = max(1, TOTAL_RANK // args.layers)
