@@ -34,13 +34,16 @@ class Checkpoint:
     manifest: Manifest | None = field(repr=False)
     """The manifest, or None if it cannot be read."""
     error: CheckpointDamaged | CheckpointTooNew | None = None
-    """What the manifest and the file sizes show to be wrong. Only reading the shards finds other damage."""
+    """The problem that was found by reading the manifest and checking the file sizes, or None.
+
+    The tensor data is not read for this check, so a checkpoint without an error may still be corrupt.
+    """
     was_damaged: bool = False
     """Whether an earlier resume found damage in the shards."""
 
     @property
     def step(self) -> int:
-        """Return the number of committed steps that the checkpoint contains."""
+        """Return how many training steps had been completed when the checkpoint was taken."""
         return step_of(self.name)
 
     @property
@@ -55,12 +58,12 @@ class Checkpoint:
 
     @property
     def info(self) -> dict[str, Any]:
-        """Return the values that were passed to the commit."""
+        """Return the metadata that was passed to `CheckpointStore.commit` as `info`."""
         return self.manifest.info if self.manifest else {}
 
     @property
     def ranks(self) -> int:
-        """Return the number of ranks in the replica groups that wrote the checkpoint."""
+        """Return the number of ranks per replica group at the time when the checkpoint was written."""
         return len(self.manifest.ranks) if self.manifest else 0
 
     @property
@@ -75,15 +78,20 @@ class Checkpoint:
 
     @property
     def written(self) -> int:
-        """Return the size of the shards that this checkpoint wrote, without those that it reuses."""
+        """Return how many bytes of tensor files are in this checkpoint's own folder.
+
+        A checkpoint may also refer to the files of earlier checkpoints. Those files are not counted.
+        """
         shards = self.manifest.shards if self.manifest else {}
         return sum(shard.size for path, shard in shards.items() if path.startswith(f"{self.name}/"))
 
 
 class Catalog:
-    """A view of a checkpoint directory for one operation. It lists each folder and reads each manifest once.
+    """A cached listing of a checkpoint directory.
 
-    Only what the operation needs is read, because a directory may hold thousands of checkpoints.
+    Create a new catalog for each operation, because the cache is never refreshed. Each folder is listed once,
+    and each manifest is read once. A directory may hold thousands of checkpoints, so nothing is read until it
+    is needed.
     """
 
     def __init__(self, storage: Storage) -> None:
@@ -135,7 +143,10 @@ class Catalog:
         return _newest_first([one for one in found if one is not None])
 
     def lost(self) -> list[str]:
-        """Return the folders of committed checkpoints whose manifest is gone, highest step first."""
+        """Return the folders whose manifest has disappeared, highest step first.
+
+        Such a folder has the `COMMITTED` marker file, which shows that the checkpoint was once complete.
+        """
         return [
             name
             for name in self.folders
@@ -164,10 +175,12 @@ class Catalog:
                 raise one.error
 
     def expendable(self, keep: int) -> dict[str, list[str]]:
-        """Return the files, by folder, that the newest `keep` good checkpoints do not need.
+        """Return the files that can be deleted if the newest `keep` good checkpoints must remain.
 
-        Damaged checkpoints do not count towards `keep`. A folder without a manifest may still be receiving
-        shards, unless a checkpoint of a later step has been committed.
+        The result maps each folder to a list of file names. Damaged checkpoints do not count towards `keep`.
+
+        A folder without a manifest may belong to a checkpoint that is still being written. Its files are
+        returned only once a checkpoint of a later step is complete.
         """
         listings = in_parallel(self.files, self.folders, self._storage.threads)
         if not keep and all(MANIFEST in files and COMMITTING not in files for files in listings):
@@ -191,7 +204,10 @@ class Catalog:
 
 
 def _newest_first(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
-    """Sort checkpoints by number and step. One without a readable manifest is placed by step."""
+    """Sort checkpoints from newest to oldest, by `Manifest.number` and then by step.
+
+    If a manifest is unreadable, the checkpoint's number is unknown. That checkpoint is placed by its step.
+    """
 
     def position(one: Checkpoint) -> tuple[int, int, float]:
         if one.manifest is not None:

@@ -29,9 +29,12 @@ class Model:
     """The state dict of one model in a checkpoint, gathered from all ranks."""
 
     is_certain: bool
-    """Whether this is known to be a module's state dict, and not just any dict of tensors."""
+    """Whether the dict is known to come from an `nn.Module`. If False, it may be any dict of tensors."""
     weights: dict[str, tuple[int, TensorEntry]] = field(default_factory=dict)
-    """For each key, the first rank that holds the tensor or a shard of it, and that rank's tensor."""
+    """Maps each state dict key to a rank that holds the weight, and that rank's `TensorEntry`.
+
+    If several ranks hold the tensor or a shard of it, the lowest rank is recorded.
+    """
     others: set[str] = field(default_factory=set)
     """The keys whose values are not dense tensors, and thus do not fit in a safetensors file."""
 
@@ -63,7 +66,11 @@ def _is_tensor(node: object) -> bool:
 
 
 def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bool]]:
-    """Yield the path and items of each dict of tensors, and whether a module's `state_dict` has made it."""
+    """Search a saved state recursively for dicts of tensors, which may be models.
+
+    Yield `(path, items, is_module)` for each dict. `is_module` is True if `nn.Module.state_dict` created the
+    dict.
+    """
     items = children(node)
     if "param_groups" in items:
         return  # This is an optimizer.
@@ -77,7 +84,11 @@ def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bo
 
 
 def choose_model(models: dict[str, Model], wanted: str | None) -> str:
-    """Return the path of the model that `wanted` names, or of the only model. The path's end is enough."""
+    """Choose the model to export, and return its path in the saved state.
+
+    `wanted` is a full path or the last components of a path. If `wanted` is None, the checkpoint must contain
+    only one model.
+    """
     if wanted is None:
         found: list[str] = []
         likely = [path for path, model in models.items() if model.is_certain] or models
@@ -96,7 +107,11 @@ def choose_model(models: dict[str, Model], wanted: str | None) -> str:
 
 
 def _repeats(model: Model, other: Model, *, by_keys: bool) -> bool:
-    """Return whether a model is `other` or a part of it. With `by_keys`, equal keys are enough."""
+    """Return whether `model` is a duplicate of `other`, or of a part of `other`.
+
+    Normally, the two models must refer to the same stored tensors. With `by_keys`, only the names of the
+    weights are compared.
+    """
 
     def content(one: Model) -> set[object]:
         if by_keys:  # The global weights of local training lack BatchNorm's counters.
@@ -107,7 +122,10 @@ def _repeats(model: Model, other: Model, *, by_keys: bool) -> bool:
 
 
 def plain_keys(keys: list[str]) -> list[str]:
-    """Return the keys of a state dict without the prefixes of wrappers."""
+    """Remove the names that wrappers such as DDP and `torch.compile` add to state dict keys.
+
+    For example, `module.fc.weight` becomes `fc.weight`.
+    """
     keys = [".".join(name for name in key.split(".") if name != _COMPILED) for key in keys]
     while prefix := next((p for p in _WRAPPERS if keys and all(key.startswith(p) for key in keys)), None):
         keys = [key.removeprefix(prefix) for key in keys]

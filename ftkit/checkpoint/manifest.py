@@ -27,15 +27,22 @@ FORMAT: Final = 1
 
 MANIFEST: Final = "manifest.json"
 COMMITTING: Final = "committing"
-"""An empty file that exists while the manifest is being written.
+"""The name of an empty marker file that exists while the manifest is being written.
 
-With this file, an incomplete manifest is an interrupted commit, so the checkpoint never existed. Without it,
-the manifest was damaged later.
+The marker explains an incomplete manifest. If the marker is present, the write was interrupted, and the
+folder does not count as a checkpoint. If the marker is absent, the manifest was damaged later.
 """
 COMMITTED: Final = "committed"
-"""An empty file that is written after the manifest. It tells a lost manifest from one that never existed."""
+"""The name of an empty marker file that is written after the manifest.
+
+If a folder has this marker but no manifest, the checkpoint was once complete and has lost its manifest.
+"""
 DAMAGED: Final = "damaged.txt"
-"""A note that a resume found the checkpoint damaged. Later checkpoints then do not reuse its chunks."""
+"""The name of a file that marks a checkpoint as damaged.
+
+The file is written when loading the checkpoint fails. Later checkpoints do not reuse data from a marked
+checkpoint.
+"""
 OWNER: Final = "owner.json"
 
 FOLDER: Final = re.compile(r"step-([0-9]{9,19})-[0-9a-z]{1,32}")
@@ -70,7 +77,11 @@ def checksum(*parts: bytes | memoryview) -> str:
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """A slice of a rank's tensor, stored in row-major order at a position in a shard."""
+    """A rectangular slice of a tensor, and the place where the slice is stored.
+
+    `offset` and `shape` locate the slice in a rank's local tensor. The elements are stored in row-major order
+    in the safetensors file `shard`, starting at byte `position`.
+    """
 
     tensor: str
     offset: tuple[int, ...]
@@ -95,15 +106,26 @@ class Shard(msgspec.Struct, frozen=True):
 
 
 class RankState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of one rank of a replica group, described as the transport package describes it."""
+    """The description of one rank's saved state.
+
+    `tree` is the nested structure of the state, and `tensors` lists its tensors. Both use the format of the
+    transport package. `chunks` says where the tensor data is stored.
+    """
 
     tree: Any
     tensors: list[TensorEntry]
-    """The tensors. `block` is the index of the tensor that has the chunks, which differs for tied tensors."""
+    """The name, dtype and shape of each tensor.
+
+    Tied tensors are stored only once. An entry's `block` is the index in this list of the tensor that was
+    stored. For a tensor that is not tied, `block` is the tensor's own index.
+    """
     chunks: list[Chunk]
 
     def described(self) -> transport.Manifest:
-        """Return the state as a manifest of the transport package, with one block per tensor."""
+        """Convert this description to a `transport.Manifest`, for use with the transport package.
+
+        Each tensor gets one data block in the result.
+        """
         sizes = [math.prod(entry.shape) * ITEMSIZES.get(entry.dtype, 0) for entry in self.tensors]
         blocks = [Block(end - size, size) for size, end in zip(sizes, accumulate(sizes), strict=True)]
         return transport.Manifest(
@@ -124,7 +146,11 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """What one writer has stored for one rank. A commit merges these files into the manifest."""
+    """A JSON file that lists the chunks that one process has saved.
+
+    Several processes (writers) can each save a part of one rank's state. Each writer produces one index. When
+    all writers have finished, the indexes are merged into the manifest.
+    """
 
     format: int = FORMAT
     rank: int
@@ -132,10 +158,10 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     writer: int
     writers: int
     layout: str
-    """A hash of the tensors that the writers divide among themselves."""
+    """A hash of the names, dtypes, shapes and sharding of the tensors that are split among the writers."""
     shards: dict[str, Shard]
     state: RankState
-    """The writer's chunks. Only the first writer includes the other fields."""
+    """The chunks that this writer has saved. Only writer 0 also fills in `tree` and `tensors`."""
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,7 +170,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     step: int
     number: int
-    """Checkpoints are ordered by this number and then by step, because a fallback repeats steps."""
+    """A sequence number. Checkpoints are sorted by this number first, and then by step.
+
+    The step alone does not show which checkpoint is newest, because a job repeats steps after it falls back
+    to an older checkpoint.
+    """
     time: float
     """The time of the commit, in seconds since 1970."""
     info: dict[str, Any]
@@ -183,7 +213,11 @@ def parse(raw: bytes, kind: type[_Document], path: str) -> _Document:
 
 
 def check(manifest: Manifest) -> None:
-    """Raise `MalformedState` unless the chunks cover all tensors and lie in shards inside the directory."""
+    """Validate a manifest, and raise `MalformedState` if it is invalid.
+
+    The chunks must cover every tensor completely. Each chunk must lie within a safetensors file, and each
+    file must be inside the checkpoint directory.
+    """
     for path in manifest.shards:
         folder, _, file = path.partition("/")
         if not FOLDER.fullmatch(folder) or not SHARD.fullmatch(file):

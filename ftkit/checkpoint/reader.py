@@ -1,8 +1,10 @@
-"""Read a checkpoint's chunks into tensors, and verify each chunk against its checksum.
+"""Load tensors from a checkpoint, and verify the checksums of the data.
 
-The transport package matches the stored state with the live one, as it does when a replica heals. A chunk is
-read directly into a live tensor if it is a contiguous part of that tensor. Otherwise, for example after a
-change in the number of ranks, it passes through a temporary buffer.
+The tensors are stored in slices, called chunks. The transport package pairs each stored tensor with a tensor
+of the running process. The same code does this when a replica copies its state from a peer.
+
+A chunk that is a contiguous part of its destination tensor is read directly into that tensor. Other chunks
+pass through a temporary buffer. This happens, for example, after the number of ranks has changed.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from transport.state.tensors import memory_of, memory_view
 from transport.state.tree import unflatten
 
 REQUEST_BYTES: Final = 8 << 20
-"""The size up to which adjacent chunks are read with one request."""
+"""Adjacent chunks in a file are combined into one read request of at most this many bytes."""
 
 
 class _Read(NamedTuple):
@@ -41,7 +43,7 @@ class _Read(NamedTuple):
     target: torch.Tensor | None = None
     """The slice of a live tensor to fill, or None if the chunk is only verified."""
     part: tuple[slice, ...] = ()
-    """The slice of the chunk that `target` receives."""
+    """The part of the chunk to copy into `target`, as one slice per dimension."""
 
     @property
     def nbytes(self) -> int:
@@ -65,9 +67,10 @@ class Reader:
         return [{entry.name: entry for entry in state.tensors} for state in self.manifest.ranks]
 
     def state(self, into: object, rank: int, ranks: int) -> object:
-        """Return the state of one rank of a group with `ranks` ranks, reusing the tensors in `into`.
+        """Load and return the state of rank `rank`. `ranks` is the current size of the replica group.
 
-        Raise `StateMismatch`, before anything is written, if `into` does not fit.
+        The tensors in `into` are overwritten in place. If `into` does not match the stored state, raise
+        `StateMismatch` and leave `into` unchanged.
         """
         try:
             return self._state(into, rank if ranks == len(self.manifest.ranks) else None)
@@ -136,9 +139,10 @@ class Reader:
     def _plan(
         self, rank: int, entry: TensorEntry, wanted: Box | None, memory: torch.Tensor
     ) -> Iterator[_Read]:
-        """Yield the reads that fill `memory` with the slice `wanted` of a global tensor.
+        """List the chunks that must be read to fill the tensor `memory`.
 
-        If `wanted` is None, `memory` receives the local tensor of rank `rank`.
+        `wanted` is the slice of the full, unsharded tensor that `memory` should receive. If `wanted` is None,
+        `memory` receives the local tensor that rank `rank` saved.
         """
         if wanted is None or entry.dist is None:
             wanted = wanted or whole_box(entry)
@@ -198,7 +202,11 @@ class Reader:
 
 
 def _buffer_for(read: _Read) -> torch.Tensor:
-    """Return the memory that receives a chunk, which is the live tensor itself if possible."""
+    """Return the tensor to read a chunk into.
+
+    This is the destination itself, if that is a contiguous CPU tensor with the chunk's shape. Otherwise it is
+    a new temporary tensor.
+    """
     target = read.target
     if (
         target is not None

@@ -1,6 +1,8 @@
-"""Divide a state among several writers, and copy one writer's share to host memory.
+"""Split the work of saving a state among several processes.
 
-The copy is called staging. Once a share is staged, training may change the state while the share is written.
+Each process is called a writer, and its part of the state is called a share. A writer first copies its share
+to CPU memory, which is called staging. Training can then change the state while the copy is written to
+storage.
 """
 
 from __future__ import annotations
@@ -27,29 +29,30 @@ from transport.state.tensors import is_gapless, memory_of, memory_view, overlaps
 from transport.state.tree import Leaf, flatten
 
 CHUNK_BYTES: Final = 4 << 20
-"""The largest size of a chunk.
+"""The maximum size of a chunk, which is a slice of a tensor that is stored with its own checksum.
 
-A tensor's chunks do not depend on the number of writers, so they can be reused after that number changes.
+A tensor is always cut in the same places, however many writers there are. A checkpoint can therefore reuse
+older chunks after the number of writers has changed.
 """
 PRIVATE_BYTES: Final = 1 << 20
-"""The size below which an array of bytes is always written by the first writer.
+"""One-dimensional `uint8` tensors below this size are always saved by writer 0.
 
-Such arrays, for example the states of random number generators, may differ between replicas.
+Such tensors may differ between replicas. The state of a random number generator is an example.
 """
 _MADV_WIPEONFORK: Final = 18
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 _spare: deque[mmap.mmap] = deque(maxlen=1)
-"""The memory of the last share that was written.
+"""The staging buffer of the previous checkpoint, which is kept for reuse.
 
-Copying into new pages takes several times as long as copying into these. The kernel still takes them back as
-soon as it needs memory.
+Copying into a used buffer is several times faster than copying into newly allocated memory. The kernel can
+still reclaim the buffer's pages when it needs memory.
 """
 
 
 @dataclass(slots=True)
 class Part:
-    """The consecutive chunks of one tensor that belong to a share."""
+    """The piece of one tensor that this writer saves. It consists of consecutive chunks."""
 
     entry: TensorEntry
     chunks: list[Box]
@@ -57,7 +60,7 @@ class Part:
     """The live tensor, or None once it has been copied."""
     version: int
     start: int = 0
-    """The position of the copy in the share's buffer."""
+    """The byte offset of this piece in the staging buffer."""
 
     @property
     def nbytes(self) -> int:
@@ -66,10 +69,11 @@ class Part:
 
 
 class Share:
-    """The part of one rank's state that one of several writers stores.
+    """The part of a rank's state that one process (a writer) saves.
 
-    All writers hold the same state and compute the same division. The shares differ in size by at most one
-    chunk. Creating a share captures the state's plain values and copies no tensor.
+    All writers hold the same state, so each can work out its own part. The parts differ in size by at most
+    one chunk. The constructor captures the values that are not tensors. The tensors are copied later, by
+    `stage`.
     """
 
     def __init__(
@@ -82,10 +86,14 @@ class Share:
         ranks: int = 1,
         private: Collection[str] = (),
     ) -> None:
-        """Choose the share of writer number `writer` in the state of rank `rank` of its replica group.
+        """Work out which part of `state` this process saves.
 
-        `private` lists paths in the state, such as `user/optimizer`, whose content may differ between the
-        writers. The first writer stores everything under these paths, and all values that are not tensors.
+        This process is number `writer` of the `writers` processes that hold the state. Within its replica
+        group, the process is rank `rank` of `ranks`.
+
+        `private` lists paths in the state whose content may differ between the writers, such as
+        `user/optimizer`. Writer 0 saves everything under these paths. Writer 0 also saves all values that are
+        not tensors.
         """
         if not (0 <= writer < writers and 0 <= rank < ranks):
             raise ValueError(f"there is no writer {writer} of {writers} for rank {rank} of {ranks}")
@@ -97,7 +105,7 @@ class Share:
         undivided = {e.name for e in stored if _is_small_array(e) or f"{e.name}/".startswith(prefixes)}
         divided = [entry for entry in stored if entry.name not in undivided]
         self.layout = checksum(msgspec.json.encode([(e.name, e.dtype, e.shape, e.dist) for e in divided]))
-        """A hash of the tensors that the writers divide among themselves."""
+        """A hash of the names, dtypes, shapes and sharding of the tensors that the writers split."""
         mine = [(entry, _chunks(entry)) for entry in stored if writer == 0 and entry.name in undivided]
         self.parts: list[Part] = []
         end = 0
@@ -108,7 +116,11 @@ class Share:
                 end += self.parts[-1].nbytes + -self.parts[-1].nbytes % 16  # This aligns every dtype.
         self.nbytes = end
         self.changed: list[str] = []
-        """The tensors that torch has modified in place between the creation of the share and their copy."""
+        """The names of the tensors that were copied too late.
+
+        An in-place torch operation changed each of them after this object was created and before the copy was
+        complete.
+        """
         devices = {leaf.tensor.device for leaf in leaves if leaf.tensor.is_cuda}
         self._ready = {device: torch.cuda.current_stream(device).record_event() for device in devices}
         self._memory: mmap.mmap | None = None
@@ -116,9 +128,10 @@ class Share:
         self._lock = threading.Lock()
 
     def stage(self, only: Callable[[torch.Tensor], bool] | None = None) -> None:
-        """Copy the tensors that are not copied yet, or those among them that `only` accepts.
+        """Copy this writer's tensor data to a buffer in CPU memory.
 
-        Any thread may call this method. A second caller waits for the first.
+        Tensors that were copied earlier are skipped. If `only` is given, a tensor is copied only if
+        `only(tensor)` is true. The method is thread-safe: concurrent calls run one after the other.
         """
         with self._lock:
             for part in self.parts:
@@ -130,7 +143,11 @@ class Share:
                     part.source = None
 
     def _stream(self, device: torch.device) -> AbstractContextManager[object]:
-        """Return a context in which copies wait for the last update, but not for the next forward pass."""
+        """Return a context manager that runs copies from `device` on a separate CUDA stream.
+
+        The stream waits for the kernels that were queued before this object was created, such as the
+        optimizer step. It does not wait for the next forward pass.
+        """
         if device not in self._ready:
             return nullcontext()
         stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
@@ -148,9 +165,10 @@ class Share:
             start += piece.nbytes
 
     def chunks(self) -> Iterator[tuple[TensorEntry, Box, memoryview]]:
-        """Yield each chunk's tensor, slice and bytes.
+        """Yield `(tensor description, slice, bytes)` for each chunk that this writer saves.
 
-        The bytes of a contiguous host tensor that is not staged are the live tensor's own memory.
+        A contiguous CPU tensor is not copied unless `stage` has copied it. Its bytes are then a view of the
+        tensor that training uses.
         """
         self.stage(lambda tensor: on_device(tensor) or not tensor.is_contiguous())
         for part in self.parts:
@@ -167,7 +185,10 @@ class Share:
                 data = data[size:]
 
     def release(self) -> None:
-        """Give up the staged copy, even if a traceback still refers to it. No write may be in progress."""
+        """Release the staging buffer. Do not call this while the share is being written.
+
+        The memory is released even if an exception's traceback still holds a reference to the buffer.
+        """
         with self._lock:
             memory, self._memory, self._buffer = self._memory, None, None
         if memory is not None:
@@ -177,7 +198,10 @@ class Share:
 
 
 def _allocate(nbytes: int) -> mmap.mmap:
-    """Return host memory for a share, which is that of the previous share if it has about the same size."""
+    """Return a staging buffer of at least `nbytes` bytes.
+
+    The previous checkpoint's buffer is reused if it has about the right size.
+    """
     with suppress(IndexError):
         memory = _spare.pop()
         if nbytes <= len(memory) <= 1.02 * nbytes:
@@ -203,7 +227,10 @@ def copy(target: torch.Tensor, source: torch.Tensor) -> None:
 
 
 def identity(tensor: torch.Tensor) -> tuple[object, ...]:
-    """Return a value that is equal for tied tensors, which are the same view of the same memory."""
+    """Return a key for detecting tied tensors.
+
+    Two tensors have equal keys if they are the same view of the same memory.
+    """
     if not tensor.numel():
         return (id(tensor),)
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
@@ -226,7 +253,10 @@ def merge(chunks: Iterable[Box]) -> list[Box]:
 
 
 def _union(first: Box, second: Box) -> Box | None:
-    """Return the slice whose elements in row-major order are those of `first` followed by `second`."""
+    """Join two adjacent slices into one, or return None if that is not possible.
+
+    In row-major order, the joined slice must list all elements of `first` and then all elements of `second`.
+    """
     dim = next(d for d, (a, b) in enumerate(zip(first.offset, second.offset, strict=True)) if a != b)
     after = slice(dim + 1, None)
     if (
@@ -266,7 +296,11 @@ def _chunks(entry: TensorEntry) -> list[Box]:
 
 
 def _divide(entries: list[TensorEntry], writer: int, writers: int) -> Iterator[tuple[TensorEntry, list[Box]]]:
-    """Yield the chunks whose middle lies in this writer's fraction of the tensors' bytes."""
+    """Yield each tensor together with those of its chunks that `writer` saves.
+
+    Think of all tensors as one long byte string that is cut into `writers` equal ranges. A chunk goes to the
+    writer whose range contains the chunk's midpoint.
+    """
     total = sum(whole_box(entry).size * ITEMSIZES[entry.dtype] for entry in entries)
     start = 0
     for entry in entries:

@@ -28,7 +28,10 @@ ATTEMPTS: Final = 4
 """How often an operation is tried. The clients for object stores also retry each request on their own."""
 FIRST_WAIT_S: Final = 0.2
 PART_BYTES: Final = 5 << 20
-"""The size of one part of an upload. The client buffers each part, and S3 accepts no smaller size."""
+"""The size of each part of a multipart upload.
+
+The client holds parts in memory, so small parts are better. This is the smallest size that S3 accepts.
+"""
 
 _EXTRAS: Final = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _LASTING: Final = (
@@ -81,10 +84,11 @@ class Storage:
         """The number of reads that are worth running at the same time."""
 
     def writers(self, nbytes: int) -> int:
-        """Return how many files to write at the same time, given their total size.
+        """Return how many files to write in parallel. `nbytes` is the total size of the files.
 
-        On a disk, one thread writes while another waits for `fsync`. An object store is faster with more
-        uploads, but each upload buffers about three parts, which must stay below a tenth of the total.
+        A local disk gets two threads, so that one can write while the other waits for `fsync`. An object
+        store is faster with more parallel uploads. However, each upload buffers about three times
+        `PART_BYTES`. The number of uploads is limited to keep these buffers below a tenth of `nbytes`.
         """
         return 2 if self.is_local else max(1, min(self.threads, nbytes // (40 * PART_BYTES)))
 
@@ -157,7 +161,10 @@ class Storage:
         return self._retry("read", path, lambda: bytes(self._fs.cat_file(self._full(path))))
 
     def read_into(self, path: str, position: int, views: Sequence[memoryview]) -> bool:
-        """Fill the views with consecutive bytes of a file. Return False if the file ends too early."""
+        """Read a file from byte `position` on, and fill the buffers in `views` one after the other.
+
+        Return False if the file ends before all buffers are full.
+        """
 
         def local() -> bool:
             with open(self._full(path), "rb") as file:
@@ -178,10 +185,13 @@ class Storage:
     def write(
         self, path: str, parts: Sequence[bytes | memoryview], *, durable: bool = True, replace: bool = True
     ) -> None:
-        """Write a file. If `durable` is true, the file survives a power cut afterwards.
+        """Write the concatenation of `parts` to a file.
 
-        With `replace=False`, an existing local file is an error, because replacing it would leave it
-        incomplete for a moment. An object store replaces a file in one step.
+        With `durable`, the finished file survives a power cut.
+
+        With `replace=False`, it is an error if a local file already exists. This protects readers, because a
+        local file is incomplete for a moment while it is overwritten. Object stores replace files atomically,
+        so `replace` has no effect there.
         """
 
         def local() -> None:

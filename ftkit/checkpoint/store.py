@@ -1,7 +1,8 @@
-"""Write, commit, resume from and delete the checkpoints in one directory.
+"""Save, load and delete the checkpoints in one directory.
 
-Each writer stores its share and gets a receipt. One process then commits the checkpoint by writing the
-manifest. A checkpoint exists only once its manifest is complete.
+Saving has two phases. First, each participating process (a writer) saves its part of the state (a share) and
+gets a `Receipt`. Then one process commits the checkpoint by writing the manifest, which lists the contents. A
+checkpoint does not count until its manifest is complete.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ _T = TypeVar("_T")
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """The confirmation that one writer has stored its share of one rank's state."""
+    """Proof that one process has finished saving its part of a checkpoint.
+
+    `CheckpointStore.commit` needs a receipt from every process that takes part.
+    """
 
     rank: int
     ranks: int
@@ -86,7 +90,10 @@ class CheckpointStore:
         self.url = self._storage.url
         """The URL without credentials, for messages."""
         self._receipts: dict[str, Receipt] = {}
-        """The result of the last call of `receipts` by path, so that polling reads each file once."""
+        """The receipts that the last call of `receipts` found, keyed by file path.
+
+        `receipts` is polled, and this cache avoids reading the same files again.
+        """
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return all checkpoints, newest first, including those that are damaged."""
@@ -95,9 +102,10 @@ class CheckpointStore:
     # -- writing -----------------------------------------------------------------------------------------
 
     def write(self, name: str, share: Share, *, stage: bool = True) -> Receipt:
-        """Store a share of the checkpoint `name` durably, and free the share's staged copy.
+        """Durably save this process's part of the checkpoint `name`.
 
-        With `stage=False`, host tensors are written without a copy. They must not change during the call.
+        The tensors are first copied to a buffer in CPU memory, which is released afterwards. With
+        `stage=False`, CPU tensors are written without that copy, so they must not change during the call.
         """
         step_of(name)
         try:
@@ -113,7 +121,10 @@ class CheckpointStore:
         return receipt
 
     def receipts(self, name: str) -> list[Receipt]:
-        """Return the receipts of the shares that are stored completely. A commit removes the receipts."""
+        """Return a receipt for each process that has finished saving its part of the checkpoint `name`.
+
+        The receipts are read from files, which `commit` deletes.
+        """
         known, found = self._receipts, {}
         for file in filter(INDEX.fullmatch, sorted(self._storage.list(name))):
             path = f"{name}/{file}"
@@ -140,11 +151,18 @@ class CheckpointStore:
         number: int | None = None,
         allowed: Callable[[], bool] = lambda: True,
     ) -> Checkpoint | None:
-        """Write the manifest of a checkpoint whose shares are all stored, unless it is committed already.
+        """Complete a checkpoint by writing its manifest, and return the checkpoint.
 
-        Checkpoints are ordered by `number` and then by step. The default exceeds all existing numbers.
-        `allowed` is called right before the manifest is written. If it returns False, the result is None.
-        Raise `CheckpointError` if a share is missing, or if the writers held different tensors.
+        Call this once every process has saved its part. If the checkpoint is already complete, nothing is
+        written.
+
+        Checkpoints are sorted by `number` and then by step. By default, `number` is higher than that of any
+        existing checkpoint.
+
+        `allowed` is called right before the manifest is written. If `allowed` returns False, this method
+        stops and returns None.
+
+        Raise `CheckpointError` if a part is missing, or if the processes held different tensors.
         """
         receipts = sorted(receipts, key=lambda receipt: (receipt.rank, receipt.writer))
         catalog = Catalog(self._storage)
@@ -187,17 +205,18 @@ class CheckpointStore:
     # -- deleting ----------------------------------------------------------------------------------------
 
     def prune(self, keep: int, *, allowed: Callable[[], bool] = lambda: True) -> None:
-        """Delete abandoned attempts, and all checkpoints before the newest `keep` good ones.
+        """Delete old checkpoints, and the files of checkpoints that were never completed.
 
-        With `keep=0`, all checkpoints are kept. Shards that a remaining checkpoint reuses are kept, and so is
-        every file that ftkit did not write.
+        The newest `keep` good checkpoints remain, and everything older is deleted. With `keep=0`, all
+        checkpoints remain. A file is not deleted while a remaining checkpoint refers to it. Files that ftkit
+        did not write are never deleted.
 
         `allowed` is called before each deletion. If it returns False, nothing more is deleted.
         """
         self._delete(Catalog(self._storage).expendable(keep), allowed)
 
     def discard(self, name: str) -> None:
-        """Try to delete the files of an attempt that will not be committed. Never raise `StorageError`."""
+        """Delete the files of an unfinished checkpoint that has been given up. Storage errors are ignored."""
         step_of(name)
         with suppress(StorageError):
             catalog = Catalog(self._storage)
@@ -237,10 +256,13 @@ class CheckpointStore:
     def resume(
         self, load: Callable[[Checkpoint], _T], *, agree: Callable[[bool], bool] = lambda failed: failed
     ) -> tuple[Checkpoint, _T] | None:
-        """Call `load` with the newest checkpoint, and with earlier ones while it raises `CheckpointDamaged`.
+        """Load the newest usable checkpoint by calling `load` with it.
 
-        Return the checkpoint and the result of `load`, or None if the directory has no checkpoint. After each
-        try, `agree` receives whether it failed on this rank, and returns whether it failed on any rank.
+        If `load` raises `CheckpointDamaged`, the next older checkpoint is tried. Return the checkpoint and
+        the result of `load`. Return None if the directory has no checkpoint.
+
+        `agree` makes all ranks choose the same checkpoint. It is called after each try, with True if the try
+        failed on this rank. It must return True if the try failed on any rank.
 
         Raises:
             NoUsableCheckpoint: there are checkpoints, but all are damaged or have lost their manifest.

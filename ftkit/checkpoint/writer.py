@@ -1,4 +1,7 @@
-"""Write one writer's share as safetensors files, except for the chunks that an earlier checkpoint has."""
+"""Write one process's part of a checkpoint as safetensors files (shards).
+
+Data that has not changed since an earlier checkpoint is not written again.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,12 @@ from transport.state.encoded import safetensors_header
 from transport.state.manifest import TensorEntry
 
 SHARD_BYTES: Final = 64 << 20
-"""The size after which a shard takes no further tensor."""
+"""The target size of a safetensors file. Once a file has this size, the next tensor starts a new file."""
 MIN_REUSE: Final = 1 / 32
-"""The fraction of an earlier shard that must be unchanged for the shard to be reused.
+"""A new checkpoint refers to an older file only if at least this fraction of the file is still current.
 
-A reused shard cannot be deleted. Without this limit, a few constant bytes would keep a large file forever.
+A file cannot be deleted while a checkpoint refers to it. Without this limit, a few constant bytes would keep
+a large file forever.
 """
 
 
@@ -35,7 +39,11 @@ class _Staged(NamedTuple):
 
 
 def write_share(storage: Storage, folder: str, share: Share, base: Manifest | None) -> Index:
-    """Write the chunks of a share that the checkpoint `base` lacks, and return where all chunks are."""
+    """Write this process's part of a checkpoint into `folder`.
+
+    `base` is the manifest of an earlier checkpoint, whose unchanged chunks are reused instead of written
+    again. The returned index gives the location of every chunk, whether new or reused.
+    """
     staged = [_Staged(entry, box, data, checksum(data)) for entry, box, data in share.chunks()]
     chunks, shards, new = [], {}, []
     for item, old in zip(staged, _find_unchanged(staged, base), strict=True):
@@ -68,7 +76,10 @@ def write_share(storage: Storage, folder: str, share: Share, base: Manifest | No
 
 
 def _find_unchanged(staged: list[_Staged], base: Manifest | None) -> list[Chunk | None]:
-    """Return, for each staged chunk, the chunk of `base` to reuse, or None."""
+    """Find the chunks that need not be written, because the earlier checkpoint `base` already has them.
+
+    The result has one item for each item of `staged`: the old chunk to reuse, or None.
+    """
     if base is None:
         return [None] * len(staged)
     known = {(c.tensor, c.shape, c.checksum): c for state in base.ranks for c in state.chunks}
@@ -86,7 +97,10 @@ def _find_unchanged(staged: list[_Staged], base: Manifest | None) -> list[Chunk 
 
 
 def _pack(staged: list[_Staged]) -> Iterator[list[_Staged]]:
-    """Yield the chunks of each shard. The chunks of one tensor stay together."""
+    """Group the chunks into files, and yield one list per file.
+
+    All chunks of a tensor go into the same file.
+    """
     items: list[_Staged] = []
     size = 0
     for item in staged:

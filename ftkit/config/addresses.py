@@ -39,7 +39,10 @@ class Address(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class AddressRule:
-    """What the user has said about the address. An empty value means that the setting was not given."""
+    """The user's settings from which this process's network address is chosen.
+
+    An empty value means that the setting was not given.
+    """
 
     bind: str = ""
     advertise: str = ""
@@ -48,9 +51,10 @@ class AddressRule:
     etcd: tuple[str, ...] = ()
 
     def find(self, current: Address | None = None) -> Address:
-        """Return the address that the rule selects on this host now. Keep `current` if it still matches.
+        """Choose the addresses to listen on and to announce, from the interfaces that this host has now.
 
-        Raise ConfigError if the host has no matching address.
+        `current` is the previous choice, which is kept if it still matches the settings. Raise ConfigError if
+        the host has no matching address.
         """
         kept = current or Address("", "")
         check_gloo_interfaces(self.gloo)
@@ -71,9 +75,10 @@ class AddressRule:
         return Address(bind, advertise)
 
     def first(self) -> Address:
-        """Return the result of `find`, or the values as they were given if this host has no such address.
+        """Choose the initial address like `find`, but never raise ConfigError.
 
-        The settings are also resolved by programs that never listen, so a mismatch is no error here.
+        If this host has no matching address, return the settings as the user gave them. A mismatch is
+        tolerated because some programs read the settings but never listen on a socket.
         """
         try:
             return self.find()
@@ -82,7 +87,11 @@ class AddressRule:
             return Address(bind, self.advertise or (LOOPBACK if bind in values.WILDCARDS else bind))
 
     def _default(self, current: str) -> str:
-        """Return the address of gloo's first interface, or else the address from which etcd is reached."""
+        """Return the address to use when the user has not chosen one.
+
+        If `GLOO_SOCKET_IFNAME` is set, this is the address of the first interface in it. Otherwise it is the
+        local address that this host uses to reach etcd.
+        """
         if self.gloo:
             return _choose(GLOO_INTERFACES, self.gloo[0], current)
         hosts = [
@@ -125,7 +134,11 @@ def check_gloo_interfaces(names: Iterable[str]) -> None:
 
 
 def _is_selector(text: str) -> bool:
-    """Return whether the text is a list, a subnet or an interface, as opposed to a host name or address."""
+    """Return whether `text` is a comma-separated list, a subnet or an interface name.
+
+    Such a value must be resolved to one of this host's addresses. Return False for a host name or an IP
+    address.
+    """
     return "," in text or "/" in text or text in interfaces()
 
 
@@ -143,9 +156,11 @@ def _choose(setting: str, text: str, current: str) -> str:
 
 
 def _matches(item: str, *, alone: bool) -> list[str]:
-    """Return this host's addresses that match an interface, a subnet, an address or a host name.
+    """Return the addresses of this host that match `item`.
 
-    A host name counts only if it is `alone`. In a list, it is the name of another host's interface.
+    `item` is an interface name, a subnet, an IP address or a host name. `alone` is False if `item` is part of
+    a list. Names in a list are not looked up in DNS: an unknown name is assumed to be an interface of another
+    host.
     """
     if is_assigned(item):
         return [item]
@@ -175,9 +190,11 @@ def _no_match(what: str) -> str:
 
 
 def _source(hosts: Sequence[tuple[str, int]]) -> str | None:
-    """Return the local address from which this host reaches the first of `hosts`, except on loopback.
+    """Return the local IP address that this host uses to reach one of `hosts`, or None.
 
-    The lookups overlap, because DNS may take many seconds to fail for a server that has been removed.
+    The hosts are tried in order, and loopback addresses are skipped. A slow lookup continues in the
+    background while the next host is tried. This is because DNS may take many seconds to fail for a server
+    that has been removed.
     """
     answers: queue.SimpleQueue[str | None] = queue.SimpleQueue()
 
@@ -198,7 +215,10 @@ def _source(hosts: Sequence[tuple[str, int]]) -> str | None:
 
 
 def _local_address(host: str, port: int) -> str | None:
-    """Return the source address of the route to a host. Connecting a UDP socket sends no packet."""
+    """Return the local IP address that the kernel would use to reach `host`, or None.
+
+    The function finds the address by connecting a UDP socket, which sends no packet.
+    """
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except (OSError, UnicodeError):

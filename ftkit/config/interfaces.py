@@ -45,7 +45,7 @@ def interfaces() -> dict[str, list[IP]]:
 
 
 def _assigned() -> Iterator[tuple[int, int, IP]]:
-    """Yield the interface index, the flags and the value of every address."""
+    """Ask the kernel for this host's IP addresses. Yield `(interface index, flags, address)` for each."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
         header = _MESSAGE.pack(_MESSAGE.size + _ADDRESS.size, _GET_ADDRESSES, _DUMP, 0, 0)
         kernel.send(header + bytes(_ADDRESS.size))
@@ -60,7 +60,10 @@ def _assigned() -> Iterator[tuple[int, int, IP]]:
 
 
 def _split(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and the body of each record. A header begins with the record's length and type."""
+    """Split netlink data into records, and yield `(type, body)` for each.
+
+    `header` is the layout of a record's header. Its first two fields must be the length and the type.
+    """
     start = 0
     while start < len(data):
         length, kind, *_ = header.unpack_from(data, start)

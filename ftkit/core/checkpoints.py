@@ -1,7 +1,9 @@
-"""Decide when the replicas write a checkpoint, and which replicas may still commit one.
+"""Decide when the replicas write a checkpoint, and which replicas may still complete one.
 
-The module has no clock, I/O or threads. The replicas agree through a few integers that they add to the commit
-vote and to the rendezvous of each quorum. Both exchanges are MAX all-reduces.
+The replicas agree by adding a few integers to two existing MAX all-reduces. One is the commit vote, which
+ends each step. The other is the rendezvous, which runs whenever a new set of replicas (a quorum) connects.
+
+The module has no clock, I/O or threads.
 """
 
 from __future__ import annotations
@@ -13,16 +15,16 @@ from ftkit.core.model import FRESH, Quorum, Seat, Version
 from ftkit.core.quorum import View, is_live
 
 RETRY_S = 60.0
-"""The longest time between a checkpoint that storage has refused and the next attempt."""
+"""After a storage error, the next checkpoint is attempted within this many seconds."""
 
 _SHARED, _ALONE = 1, 2
 
 
 class Schedule:
-    """One rank's view of when the next periodic checkpoint begins.
+    """Decides when the next periodic checkpoint begins. Each rank has its own instance.
 
-    Any rank may want a checkpoint, but only the combined values set `due`. All members of a quorum therefore
-    begin a checkpoint at the same step (C1).
+    Any rank may ask for a checkpoint, but `due` becomes True only after the requests have been all-reduced.
+    All replicas therefore begin a checkpoint at the same step (C1).
     """
 
     def __init__(self, every: int, interval_s: float, now: float) -> None:
@@ -44,22 +46,29 @@ class Schedule:
 
     @property
     def is_shared(self) -> bool:
-        """Whether each member writes a share of the due checkpoint. Otherwise one member writes all of it."""
+        """Whether the replicas split the work of writing the checkpoint that is due.
+
+        If False, one replica writes the whole checkpoint.
+        """
         return self._agreed == _SHARED
 
     def ballot(self, step: int, now: float, *, busy: bool, failed: bool) -> list[int]:
-        """Return this rank's values for the vote that commits step number `step`.
+        """Return the integers that this rank adds to the all-reduce at the end of step `step`.
 
-        `busy` and `failed` describe this rank's part of the previous checkpoint.
+        They say whether this rank wants a checkpoint. `busy` is True if this rank is still writing the
+        previous checkpoint. `failed` is True if that write has failed.
         """
         is_multiple = self._every > 0 and step % self._every == 0
         wanted = self.requested or is_multiple or now >= min(self._last_at + self._interval_s, self._retry_at)
         return [wanted * (_SHARED if self.can_share else _ALONE), int(busy), int(failed)]
 
     def count(self, reduced: Sequence[int]) -> bool:
-        """Take the combined values of a committed step. Return whether the previous checkpoint has failed.
+        """Update the schedule from `reduced`, the all-reduced result of `ballot`.
 
-        A checkpoint waits until the previous one has ended, so a rank never holds two copies of its share.
+        Return whether the previous checkpoint has failed on any rank.
+
+        No checkpoint becomes due while a rank is still writing the previous one. A rank therefore never holds
+        two checkpoint copies in memory.
         """
         wanted, busy, failed = reduced
         self._agreed = 0 if busy else wanted
@@ -67,14 +76,17 @@ class Schedule:
         return bool(failed)
 
     def greeting(self, now: float) -> list[int]:
-        """Return this rank's values for the rendezvous of a quorum."""
+        """Return the integers that this rank adds to the all-reduce when a new set of replicas connects.
+
+        They say whether a checkpoint is due, and how many seconds ago the last one began.
+        """
         return [self._agreed, int(now - self._last_at)]
 
     def met(self, reduced: Sequence[int], now: float) -> None:
-        """Take the combined values of a rendezvous.
+        """Update the schedule from `reduced`, the all-reduced result of `greeting`.
 
-        A new replica adopts the age of the last checkpoint. Otherwise the interval would never pass in a job
-        whose replicas are replaced often.
+        This tells a new replica how old the last checkpoint is. Otherwise each new replica would restart the
+        timer, and a job whose replicas are replaced often would never reach `interval_s`.
         """
         self._agreed, age_s = reduced
         self._last_at = min(self._last_at, now - age_s)
@@ -89,18 +101,22 @@ class Schedule:
 
 
 def can_tell(view: View, quorum_id: int) -> bool:
-    """Return whether `view` can show who was excluded after the quorum `quorum_id`.
+    """Return whether the etcd snapshot `view` is recent enough to pass to `remaining`.
 
-    An etcd that has lost its data cannot, until the members have written their quorum back (I8).
+    The snapshot must contain the quorum `quorum_id` or a later one. After etcd has lost its data, this is
+    false until the replicas have written their quorum back (I8).
     """
     return view.quorum is not None and view.quorum.id >= quorum_id
 
 
 def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
-    """Return those members of the quorum `quorum_id` that are alive and that no later quorum has excluded.
+    """Return the ids of the replicas in `seats` that are still part of the job.
 
-    A member that leaves in a planned change is not excluded, so it can complete its checkpoint. The answer
-    is valid only if `can_tell` is true.
+    `seats` holds members of the quorum `quorum_id`. A replica is dropped if it has died, or if a later quorum
+    has excluded it. Leaving in a planned change does not count as exclusion, so such a replica can finish its
+    checkpoint.
+
+    The result is valid only if `can_tell` returns True.
     """
     newest = view.quorum
     later = newest if newest is not None and quorum_id not in (newest.id, newest.after) else None
@@ -109,31 +125,46 @@ def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
 
 
 def is_proven(*, remains: bool, known_age_s: float, lease_ttl: float, is_last: bool) -> bool:
-    """Return whether a replica that may still commit steps (I3) may also commit or delete a checkpoint (C2).
+    """Return whether it is safe for this replica to complete or delete a checkpoint (C2).
 
-    `remains` is the answer of `remaining`. `known_age_s` is the time since etcd or a commit vote last showed
-    that the replica is a member. Its peers cannot replace it without its knowledge within one lease.
-    `is_last` means that no peer is left to replace it, except through a takeover.
+    That is safe only if the replica is certainly still in the job. The caller must already have checked that
+    the replica may commit steps (I3).
+
+    `remains` is True if `remaining` lists the replica. `known_age_s` is the time since etcd or a commit vote
+    last confirmed the replica's membership. The confirmation is good for `lease_ttl` seconds, because the
+    peers cannot replace the replica unnoticed in that time.
+
+    `is_last` means that no peer is left that could replace the replica, except through a takeover. The age of
+    the confirmation is then ignored.
     """
     return remains and (is_last or known_age_s < lease_ttl)
 
 
 def has_no_state(version: Version, token: int) -> bool:
-    """Return whether no member of a quorum has trained since the job was started.
+    """Return whether none of the replicas has trained since the job was started.
 
-    `version` is the members' newest version, and `token` is their highest token for the directory.
+    `version` identifies the newest training state that any of the replicas holds. `token` is the number with
+    which this start of the job has claimed the checkpoint directory. It is 0 if none of the replicas has such
+    a number yet.
     """
     return version <= FRESH or not token
 
 
 def may_be_outdated(quorum: Quorum, version: Version) -> bool:
-    """Return whether other replicas may have trained since `version`, the newest state in `quorum`."""
+    """Return whether replicas outside `quorum` may have trained further than its members.
+
+    `version` identifies the newest training state that the members hold. Others may have trained if a quorum
+    id lies between that state's quorum and this one. The answer is always False for a quorum that was planned
+    in advance.
+    """
     return not quorum.after and quorum.id > version.epoch + 1
 
 
 def is_newer(stored: Version, version: Version) -> bool:
-    """Return whether members that hold `version` should load the checkpoint `stored` (C3).
+    """Return whether the replicas should replace their state in memory with a checkpoint (C3).
 
-    One step is not worth a resume, because the members have then missed only the result of a vote.
+    `stored` is the checkpoint's version, and `version` is that of the state in memory. A checkpoint that is
+    only one step ahead is not worth loading. In that case the replicas have merely missed the result of one
+    commit vote.
     """
     return stored > version and stored.step > version.step + 1

@@ -1,8 +1,10 @@
-"""Divide a job's time into the time of its committed steps and the time that was lost, by cause.
+"""Measure goodput: the fraction of a job's time that goes into successful training steps.
 
-Every replica keeps the totals in a `Ledger`. The replicas agree on the totals with a commit vote every few
-steps, so the totals outlive any one replica. A copy in etcd (`Totals`) outlives all of them. The module has
-no clock, I/O or threads.
+The rest of the time is lost, and is counted by cause. Every replica keeps the totals in a `Ledger`. Every few
+steps, the replicas synchronize the totals in the all-reduce that ends a step (the commit vote). The totals
+therefore survive the loss of a replica. A copy in etcd (`Totals`) survives the loss of all replicas.
+
+The module has no clock, I/O or threads.
 """
 
 from __future__ import annotations
@@ -22,16 +24,19 @@ CAUSES = {
     "repeated": "repeated steps",
     "pauses": "other pauses",
 }
-"""The causes of lost time. Programs read the keys, and people read the values."""
+"""The causes of lost time. Each key is an identifier for programs, and each value is a label for display."""
 _FAILURES, _JOINS, _QUORUM, _CHECKPOINTS, _REPEATED, _PAUSES, _PRODUCTIVE = range(len(CAUSES) + 1)
 
 PAUSE_S, PAUSE_FACTOR = 0.5, 3.0
-"""A step contains a pause if it takes both this much longer and this many times as long as a usual step."""
+"""The thresholds above which the extra time of a slow step counts as a pause.
+
+The step must take `PAUSE_S` seconds longer than a usual step. It must also take `PAUSE_FACTOR` times as long.
+"""
 NUM_WORDS = len(CAUSES) + 2
 """The length of the result of `Ledger.words`."""
 
 _RECENT = 9
-"""The number of steps whose median duration is the duration of a usual step."""
+"""The usual duration of a step is the median over this many recent steps."""
 _VALUE_BITS, _RANK_BITS, _LONGEST_STREAK = 42, 17, 8
 _VALUE = (1 << _VALUE_BITS) - 1
 
@@ -45,13 +50,16 @@ class Goodput(msgspec.Struct, frozen=True, kw_only=True):
     lost_s: dict[str, float]
     """The lost seconds for each key of `CAUSES`."""
     idle_s: float = 0.0
-    """The seconds since the last step, if the job is not training. The next step assigns them to a cause."""
+    """The seconds since the last step, if the job is not training at the moment.
+
+    This time is not in `lost_s` yet. It is assigned to a cause when the next step completes.
+    """
     time: float = 0.0
     """The Unix time of the last step that is counted."""
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The contents of a ledger, as they are stored in etcd."""
+    """A job's productive and lost time, in the form that is stored in etcd."""
 
     productive_s: float = 0.0
     lost_s: dict[str, float] = {}
@@ -63,10 +71,16 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     run: str = ""
     """A text that identifies the run. It is empty if the run is unknown."""
     end: Literal["", "left", "finished"] = ""
-    """How the replica that stored the totals has ended. It is empty if that replica is running or failed."""
+    """How the replica that stored this record stopped training.
+
+    The value is empty if the replica is still running, and also if it has crashed.
+    """
 
     def goodput(self, idle_s: float = 0.0) -> Goodput:
-        """Return the goodput, given that no step has been committed in the last `idle_s` seconds."""
+        """Compute the goodput from these totals.
+
+        `idle_s` is the time for which the job has been idle since its last step. It lowers the ratio.
+        """
         lost = {cause: self.lost_s.get(cause, 0.0) for cause in CAUSES}
         total_s = self.productive_s + sum(lost.values()) + idle_s
         ratio = self.productive_s / total_s if total_s > 0 else 1.0
@@ -79,33 +93,40 @@ class Disruption(NamedTuple):
     """What has interrupted training since the previous committed step."""
 
     failed: bool = False
-    """Whether a quorum has failed. Otherwise replicas have only joined or left gracefully."""
+    """True if training was interrupted by a failure. False if replicas only joined or left gracefully."""
     joined: bool = False
     quorum_s: float = 0.0
     regroup_s: float = 0.0
     """The seconds spent on connecting to the members of a new quorum and on transferring state."""
     discarded_s: float = 0.0
-    """The seconds spent on attempts that were not committed."""
+    """The seconds spent on steps whose results were thrown away."""
     hidden_quorum_s: float = 0.0
-    """The seconds for which a background thread waited for a quorum, in the middle of an attempt."""
+    """The seconds for which a background thread waited for enough replicas to form a quorum.
+
+    This wait happened during a step, so it is also part of that step's measured time.
+    """
 
 
 class Ledger:
-    """One replica's account of the job's time."""
+    """One replica's running totals of the job's productive time and lost time."""
 
     def __init__(self) -> None:
         self._seconds = [0.0] * (len(CAUSES) + 1)
         self._recent: deque[float] = deque(maxlen=_RECENT)
         self._highest = self._first = self._last = 0
         self._streak = 0
-        """The number of consecutive steps, up to the latest, that this replica has taken part in."""
+        """How many steps in a row this replica has taken part in. A missed step resets the count."""
         self.is_open = False
-        """Whether the ledger has initial totals, from `open` or from a peer. Until then it counts nothing."""
+        """Whether the ledger has started counting.
+
+        Counting starts when the ledger gets the job's earlier totals, either through `open` or from a peer.
+        """
 
     def open(self, stored: Totals, run: str, now: float) -> None:
-        """Continue the totals that were stored in etcd. Call this after `add`, with the Unix time.
+        """Start counting, and continue from the totals `stored` that were read from etcd.
 
-        The time since the last stored step is lost. The totals start from zero if the job is trained anew.
+        Call this after `add`. `now` is the Unix time. The time since the last stored step counts as lost. If
+        the job is being trained again from the beginning, the totals start from zero.
         """
         self.is_open = True
         is_repeat = stored.end == "finished" and self._first <= stored.highest
@@ -124,11 +145,16 @@ class Ledger:
         disruption: Disruption | None = None,
         size: int = 1,
     ) -> float:
-        """Count the time up to the commit of `step`, and return how much of `work_s` the disruption took.
+        """Add the time of a successful step to the totals.
 
-        `work_s` is the time of the committed attempt, including its waits for data and for peers. Such a wait
-        may hide a fault, so a disrupted or very long step is productive only for a usual step's duration.
-        With local training, `step` is a round and `size` is the number of its inner steps.
+        `work_s` is the duration of the step, including waits for data and for peers. Such a wait may really
+        be caused by a fault. So if the step was disrupted or very long, only the duration of a usual step
+        counts as productive.
+
+        With LocalSGD or DiLoCo, `step` counts synchronization rounds, and `size` is the number of inner steps
+        in the round.
+
+        Return how many seconds of `work_s` were lost to `disruption`.
         """
         seconds, excess_s = self._seconds, 0.0
         if self._recent and (disruption is not None or work_s > PAUSE_S):
@@ -157,10 +183,14 @@ class Ledger:
         return 0.0 if disruption is None else excess_s
 
     def words(self, rank: int) -> list[int]:
-        """Encode the totals as integers for a MAX all-reduce, which selects the totals of one replica.
+        """Encode the totals as integers for a MAX all-reduce.
 
-        The high bits of every integer hold a priority. A replica that has missed steps has not seen how their
-        time was spent, so the priority grows with the latest streak of steps. The lowest `rank` breaks ties.
+        The high bits of every integer hold this replica's priority. The all-reduce therefore returns the
+        totals of the replica with the highest priority.
+
+        The priority grows with the number of steps in a row that the replica has taken part in. This is
+        because a replica that missed steps does not know how that time was spent. The lowest `rank` wins a
+        tie.
         """
         if not self.is_open:
             return [0] * NUM_WORDS
@@ -169,7 +199,10 @@ class Ledger:
         return [priority | int(s * 1e3) & _VALUE for s in self._seconds] + [priority | self._highest & _VALUE]
 
     def adopt(self, own: Sequence[int], reduced: Sequence[int]) -> None:
-        """Take over the totals that the all-reduce has selected. `own` is what `words` had returned."""
+        """Replace this replica's totals with `reduced`, the result of the all-reduce.
+
+        `own` is this replica's input to the all-reduce, as returned by `words`.
+        """
         if reduced[0] != own[0]:
             *millis, self._highest = [word & _VALUE for word in reduced]
             self._seconds, self.is_open = [value / 1e3 for value in millis], True

@@ -1,8 +1,12 @@
-"""Find the replicas that are consistently slower than the others, and decide whether to drain them.
+"""Find the replicas that are consistently slower than the others (stragglers).
 
-A replica's *own time* is the part of a step in which it loads data or computes. Every `WINDOW` steps, each
-replica sends a summary of its own times with the commit vote. All replicas thus see the same numbers, and
-etcd is not involved. The module has no clock, I/O or threads.
+This module also decides whether to drain a straggler, which means asking it to leave the job.
+
+A replica's *own time* is the part of a step in which it loads data or computes. A *window* is a run of
+`WINDOW` steps. After each window, every replica adds a summary of its own times to the all-reduce that ends
+the step (the commit vote). All replicas thus see the same numbers, and etcd is not involved.
+
+The module has no clock, I/O or threads.
 """
 
 from __future__ import annotations
@@ -18,48 +22,77 @@ import msgspec
 from ftkit.core.model import Seat
 
 WINDOW = 8
-"""The number of steps that one summary covers, at least."""
+"""The minimum number of steps in a window. Each replica reports its timings once per window."""
 SLOWER, LEAST_S, LEAST_COST = 0.1, 0.001, 0.02
-"""The smallest delay that counts: relative to the typical own time, in seconds, and relative to the step."""
+"""The three thresholds that a replica's delay per step must all reach before the replica counts as slow.
+
+`SLOWER` is a fraction of the time that a typical replica spends on loading data and computing. `LEAST_S` is
+in seconds. `LEAST_COST` is a fraction of the duration of the whole step.
+"""
 SLOTS = 64
-"""The most summaries in one vote. In a larger job several replicas share a slot, which shows the slowest."""
+"""The maximum number of replicas whose timings fit into one all-reduce.
+
+Each replica writes its timings into one slot of the reduced tensor. In a larger job, several replicas write
+into the same slot, and the highest values win.
+"""
 
 _RECENT, _STEADY = 6, 4
-"""A replica is a straggler if nearly all its steps were slow in `_STEADY` of the last `_RECENT` windows."""
-_POOLED, _SPREADS, _LENIENCE = (5, 6, 12, 24), 1.8, 1.25
-"""On a noisy host no single window is clear, so the delays are also averaged over these numbers of windows.
+"""The parameters of the test for a replica that is slow all the time.
 
-The mean must exceed `_SPREADS` times the spread of the steps, divided by the root of the number of windows.
-That is over four standard errors. Noise adds to all own times and so dilutes a relative delay, which is why
-the mean may be smaller than `SLOWER` by the factor `_LENIENCE`.
+The test looks at the last `_RECENT` windows of steps. A replica is a straggler if nearly all its steps were
+slow in at least `_STEADY` of these windows.
+"""
+_POOLED, _SPREADS, _LENIENCE = (5, 6, 12, 24), 1.8, 1.25
+"""The parameters of the test for a slow replica on a noisy host.
+
+On such a host, one window of steps proves nothing. The test therefore averages a replica's delay over the
+last `n` windows, for each `n` in `_POOLED`.
+
+The mean delay must exceed `_SPREADS * spread / sqrt(n)`, where `spread` measures how much the step times
+vary. That is over four standard errors.
+
+Noise makes all replicas slower, so a delay looks smaller in relative terms. To make up for this, the mean
+delay is multiplied by `_LENIENCE` before it is compared with `SLOWER`.
 """
 _BURSTS = ((5, 40.0), (12, 9.0), (24, 6.3))
-"""Pairs of a number of windows and a t value, for replicas that are slow in only some of their steps.
+"""The parameters of a t-test that finds replicas that are slow in only some of their steps.
 
-A data loader with several workers that cannot keep up has this pattern. Equally fast replicas exceed each t
-value with a probability of about one in a million.
+This happens, for example, when a data loader with several workers cannot keep up. Each pair holds the number
+of windows to test and the threshold for the t statistic. A replica of normal speed exceeds each threshold
+with a probability of about one in a million.
 """
 
 GAIN = 1.05
-"""The factor by which draining must raise the number of samples per second."""
+"""Slow replicas are removed only if the job's samples per second are expected to grow by this factor."""
 DRAIN_WINDOWS, DRAIN_S = 6, 10.0
-"""Draining must have been worthwhile without a break for this many windows and this many seconds."""
+"""How long to wait before slow replicas are removed from the job.
+
+Removing them must look worthwhile in `DRAIN_WINDOWS` consecutive windows of steps. These windows must also
+add up to at least `DRAIN_S` seconds.
+"""
 _TRIAL = 3
-"""The number of windows after which the result of draining is checked."""
+"""How many windows of steps to measure after removing a replica, to check that the job became faster."""
 
 _RANK_BITS = 17
 _HEAD = 3
-"""The number of integers before the first slot: the step time, a veto on draining, and "too few steps"."""
+"""The number of header integers that precede the replicas' timings in the all-reduce.
+
+The first is the step time. The second is 1 if a replica objects to removing stragglers. The third is 1 if a
+replica has measured too few steps.
+"""
 
 Member = tuple[str, str]
-"""A replica id and an incarnation, which together identify one start of a replica."""
+"""A `(replica id, incarnation)` pair. The incarnation is an id that changes when the replica restarts."""
 
 
 class Straggler(msgspec.Struct, frozen=True, kw_only=True):
     """How slow a straggler is, and what it costs the job."""
 
     slowdown: float
-    """The replica's own time divided by that of a typical replica; 1.2 means 20 % slower."""
+    """This replica's time for loading data and computing, divided by that of a typical replica.
+
+    For example, 1.2 means 20 % slower.
+    """
     cost: float
     """The share of the job's time that the other replicas spend waiting for this one, from 0 to 1."""
     cause: Literal["data", "compute"]
@@ -73,12 +106,18 @@ class Straggler(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Summary(NamedTuple):
-    """One replica's own times in one window, in seconds per step."""
+    """Statistics on how long one replica took to load data and compute, over one window of steps.
+
+    The times are in seconds per step, and do not include waiting for other replicas.
+    """
 
     low: float
-    """The second fastest of eight steps."""
+    """The time of a fast step. In a window of eight steps, this is the second shortest time."""
     high: float
-    """The third slowest of eight steps. Noise delays steps, so more steps are ignored at this end."""
+    """The time of a slow step. In a window of eight steps, this is the third longest time.
+
+    Noise makes steps longer, so more outliers are dropped here than for `low`.
+    """
     mean: float
     data: float
     """The part of `mean` that was spent on loading data."""
@@ -92,19 +131,23 @@ class Summary(NamedTuple):
 
 
 class Window(NamedTuple):
-    """The summaries of all replicas for the same steps."""
+    """The timings of all replicas over one window, which is a short run of consecutive steps."""
 
     step_s: float
     """The mean duration of a step, including the waits for peers."""
     summaries: dict[Member, Summary]
     typical: Summary
-    """The lower median of each field, not counting its highest value."""
+    """The timings of a typical replica, against which the others are compared.
+
+    Each field is computed separately. The highest value among the replicas is dropped, and the lower median
+    of the rest is taken.
+    """
     means: list[float]
-    """The mean own times of all replicas, in ascending order."""
+    """The `Summary.mean` of all replicas, in ascending order."""
     middles: list[float]
     """The `Summary.middle` of all replicas, in ascending order."""
     veto: bool = False
-    """Whether some replica objects to draining."""
+    """Whether any replica objects to removing stragglers from the job at this time."""
 
     def is_delay(self, delay_s: float) -> bool:
         """Return whether a replica that is `delay_s` slower than a typical one is slow enough to count."""
@@ -116,27 +159,36 @@ class Window(NamedTuple):
         return 0.0 if own is None else _above_others(own.mean, self.means)
 
     def usual_delay_s(self, member: Member) -> float:
-        """Return the same as `delay_s`, but for a usual step, so that single long steps do not count."""
+        """Return by how many seconds a usual step of `member` was slower than that of the other replicas.
+
+        Unlike `delay_s`, this compares `Summary.middle`, so a single long step has no effect.
+        """
         own = self.summaries.get(member)
         return 0.0 if own is None else _above_others(own.middle, self.middles)
 
     def is_suspect(self, member: Member) -> bool:
-        """Return whether `member` had at least half the delay that makes a straggler."""
+        """Return whether `member` was slow enough in this window to deserve a closer look.
+
+        Half the delay that is required of a straggler is enough.
+        """
         delay_s = max(self.delay_s(member), self.usual_delay_s(member))
         return self.is_delay(2 * delay_s) or self.is_steadily_slow(member)
 
     def is_steadily_slow(self, member: Member) -> bool:
-        """Return whether even the fast steps of `member` took longer than the others' slow steps.
+        """Return whether even the fast steps of `member` took longer than a typical replica's slow ones.
 
-        This comparison of ranks needs no model of the noise. Equally fast replicas pass it in 2 to 4 % of
-        the windows, however much their steps vary.
+        The test uses order statistics, so it assumes nothing about the distribution of the noise. For a
+        replica of normal speed, it returns True in 2 to 4 % of the windows, however much the step times vary.
         """
         low = self.summaries.get(member, self.typical).low
         return low > self.typical.high and self.is_delay(low - self.typical.low)
 
 
 def _above_others(value: float, ascending: Sequence[float]) -> float:
-    """Return by how much `value`, which is in `ascending`, exceeds the median of the other values."""
+    """Return `value` minus the median of the other values in `ascending`.
+
+    `ascending` must be sorted and must contain `value`.
+    """
     num = len(ascending)
     if num < 2:
         return 0.0
@@ -145,18 +197,25 @@ def _above_others(value: float, ascending: Sequence[float]) -> float:
 
 
 _QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0), [], [])
-"""A window in which all own times were below `LEAST_S`."""
+"""A placeholder for a window whose steps were too short to analyze.
+
+It is used when every replica spent less than `LEAST_S` per step on loading data and computing.
+"""
 
 
 class OwnTimes:
-    """The own times of this replica's steps since the last window."""
+    """Collects the timings of this replica's steps, until they are summarized for the other replicas."""
 
     def __init__(self) -> None:
         self._own: list[float] = []
         self._data_s = self._step_s = 0.0
 
     def add(self, own_s: float, data_s: float, step_s: float) -> None:
-        """Record one step. `data_s` is a part of `own_s`, which is a part of `step_s`."""
+        """Record the timings of one step.
+
+        `step_s` is the duration of the whole step. `own_s` is the part spent on loading data and computing.
+        `data_s` is the part spent on loading data alone.
+        """
         self._own.append(own_s)
         self._data_s += data_s
         self._step_s += step_s
@@ -203,7 +262,7 @@ def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
 
 
 class Detector:
-    """Names the stragglers among the replicas, from one window after another."""
+    """Decides which replicas are stragglers. Pass the timings of each new window of steps to `add`."""
 
     def __init__(self) -> None:
         self.named: dict[Member, Straggler] = {}
@@ -212,12 +271,16 @@ class Detector:
         self._windows: deque[Window] = deque(maxlen=_BURSTS[-1][0])
 
     def keep(self, seats: Sequence[Seat]) -> None:
-        """Forget the stragglers that are not members of a new quorum, and all of them if one is left."""
+        """Forget the stragglers that have left the job.
+
+        `seats` lists the replicas that now train together. If only one replica remains, it no longer counts
+        as a straggler either.
+        """
         members = {seat[:2] for seat in seats} if len(seats) > 1 else set()
         self.named = {member: found for member, found in self.named.items() if member in members}
 
     def add(self, window: Window) -> None:
-        """Update `named` with the next window."""
+        """Take the timings of the next window of steps, and update the stragglers in `named`."""
         self._windows.append(window)
         suspects = [m for m in window.summaries if window.is_suspect(m)]
         if suspects or self.named:
@@ -231,7 +294,11 @@ class Detector:
         return window.is_delay(window.delay_s(member))
 
     def measure(self, member: Member, stragglers: Sequence[Member]) -> Straggler:
-        """Compare `member` with the replicas that are not `stragglers`, in its recent slow windows."""
+        """Compute how slow `member` is, how much time it costs the job, and why it is slow.
+
+        The result is based on the recent windows in which `member` was slow. The cost is measured against the
+        slowest replica that is not in `stragglers`.
+        """
         recent = [w for w in list(self._windows)[-_RECENT:] if member in w.summaries]
         slowdowns, costs, data_shares = [], [], []
         for window in [w for w in recent if self._was_slow(member, w)] or recent:
@@ -262,7 +329,10 @@ def _is_straggler(member: Member, windows: Sequence[Window]) -> bool:
 
 
 def _is_slow_overall(member: Member, windows: Sequence[Window]) -> bool:
-    """Return whether the usual steps of `member` were slower in these windows than noise can explain."""
+    """Return whether `member` was slower on average over `windows`, by more than noise can explain.
+
+    Single long steps are ignored.
+    """
     delays = sorted(window.usual_delay_s(member) for window in windows)
     delay_s = fmean(delays)
     if not windows[-1].is_delay(_LENIENCE * delay_s) or delays[len(delays) // 5] < delay_s / 4:
@@ -272,45 +342,64 @@ def _is_slow_overall(member: Member, windows: Sequence[Window]) -> bool:
 
 
 def _has_recovered(member: Member, recent: Sequence[Window]) -> bool:
-    """Return whether `member` rarely had even half the delay that makes a straggler.
+    """Return whether `member` should no longer count as a straggler.
 
-    The gap between the two thresholds keeps a borderline replica from being named again and again.
+    In nearly all `recent` windows, its delay must have been below half the threshold for a straggler. The
+    lower threshold keeps a borderline replica from being reported and cleared again and again.
     """
     return sum(window.is_suspect(member) for window in recent) <= 1
 
 
 class DrainPolicy:
-    """Decides when the job is faster without its slowest replicas.
+    """Decides when to remove (drain) the slowest replicas, because the job would be faster without them.
 
-    A decision depends only on the windows of the current quorum, so all members reach it in the same vote.
-    What only some members know reaches the others as a veto.
+    Every replica runs this policy on the same timings, which were all measured since the last change of
+    membership. All replicas therefore reach the same decision in the same step. A replica may know of a
+    reason against draining that the others do not know. It then sends a veto along with its timings.
     """
 
     def __init__(self) -> None:
         self._candidates: list[Member] = []
         self._num_windows, self._seconds = 0, 0.0
-        """For how long the same candidates have been worth draining."""
+        """For how many windows and seconds the removal of `_candidates` has looked worthwhile."""
         self._drained: set[str] = set()
         self._trial: list[float] = []
-        """The step times since the last drain."""
+        """The mean step time of each window since slow replicas were last removed."""
         self._break_even_s: float | None = None
-        """The step time below which the last drain has paid off, or None if that has been checked."""
+        """The step time at which the job trains as many samples per second as before the last removal.
+
+        The removal was a success if the steps are now shorter than this. The value is None if no removal is
+        waiting to be checked.
+        """
         self._leavers: list[Member] = []
         self.has_failed = False
-        """Whether a drain has not made the job faster. The policy then drains no more replicas."""
+        """Whether removing slow replicas has failed to speed up the job.
+
+        Once this is True, no more replicas are removed.
+        """
 
     @property
     def objects(self) -> bool:
-        """Whether to veto: no replica is drained twice, and each drain must pay off before the next one."""
+        """Whether this replica vetoes the removal of slow replicas.
+
+        It does so if a candidate has been removed once before. It also does so if the previous removal has
+        not been checked yet, or did not speed up the job.
+        """
         again = bool(self._drained) and any(name in self._drained for name, _ in self._candidates)
         return self.has_failed or again or self._break_even_s is not None
 
     def restart(self) -> None:
-        """Discard the evidence, because the quorum has changed."""
+        """Forget the candidates for removal, and how long they have been slow.
+
+        Call this when replicas join or leave, because the earlier timings no longer apply.
+        """
         self._candidates, self._num_windows, self._seconds = [], 0, 0.0
 
     def add(self, window: Window, spare: int) -> list[Member]:
-        """Return the replicas to drain now. `spare` is the number of replicas above `min_replicas`."""
+        """Take the timings of the next window of steps, and return the replicas to remove now.
+
+        `spare` is the number of replicas that the job can lose without falling below `min_replicas`.
+        """
         if self._break_even_s is not None and not any(m in window.summaries for m in self._leavers):
             self._trial.append(window.step_s)
             if len(self._trial) == _TRIAL:
@@ -333,7 +422,10 @@ class DrainPolicy:
 
 
 def _worth_draining(window: Window, spare: int) -> list[Member]:
-    """Return the slow replicas without which the job would train the most samples per second, if any."""
+    """Return the slow replicas whose removal would raise the job's samples per second the most.
+
+    At most `spare` replicas are returned. The list is empty if no removal would gain the factor `GAIN`.
+    """
     summaries = window.summaries
     slow = sorted((m for m in summaries if window.is_delay(window.delay_s(m))), key=window.delay_s)[::-1]
     best, best_gain = 0, GAIN

@@ -15,24 +15,30 @@ from ftkit.dashboard.text import duration
 from ftkit.dashboard.timeline import Span
 
 NUM_FORMER = 50
-"""The maximum number of former members that stay in the table."""
+"""The maximum number of replicas that the dashboard still lists after they have stopped running."""
 RECENT_S = 3600.0
-"""A dashboard that starts shows the members that were lost within this many seconds."""
+"""How many seconds of history a newly started dashboard searches for replicas that the job has lost."""
 IDLE_S, IDLE_STEPS = 5.0, 5
-"""A job is stalled if it commits no step for this many seconds, and for the time of this many steps."""
+"""How long a job must go without completing a step to count as stalled.
+
+The pause must last at least `IDLE_S` seconds. It must also last as long as `IDLE_STEPS` normal steps.
+"""
 
 HEALTHS = ("healthy", "degraded", "stalled", "waiting", "finished", "stopped")
 """The results of `judge`. A degraded job trains with fewer replicas than expected."""
 TRAINING = ("in epoch", "leaving")
-"""The states of the members that take part in the quorum's steps."""
+"""The values of `Member.state` in which a replica takes part in training steps."""
 
 
 class FormerMembers:
-    """The replicas that are no longer running. They stay in the table until they return."""
+    """Remembers the replicas that have stopped running.
+
+    The dashboard keeps listing these replicas until they return.
+    """
 
     def __init__(self) -> None:
         self._last: dict[str, Member] = {}
-        """The last row of each replica that was live in the previous report."""
+        """For each replica in the previous status report, the last entry that showed the replica alive."""
         self._former: dict[str, Member] = {}
         self._departed: dict[str, Departed] = {}
         self._is_first = True
@@ -69,7 +75,8 @@ def is_lost(member: Member) -> bool:
 def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lost: int) -> int:
     """Return how many replicas should be training.
 
-    If the job was started without `expected_replicas`, lost replicas count until others have replaced them.
+    This is the setting `expected_replicas`, if the job has one. Otherwise a failed replica is still expected
+    until another replica has replaced it.
     """
     config = job.config
     if config is not None and config.expected_replicas > config.min_replicas:
@@ -85,11 +92,17 @@ class Pace:
         self.moved_at: float | None = None
         """The Unix time at which the dashboard last saw progress, or first saw the job train."""
         self.idle_s = 0.0
-        """The seconds for which the members have reported the same step, or 0 if that is not unusual."""
+        """For how many seconds the replicas have been stuck at the same step.
+
+        The value stays 0 until the pause is unusually long; see `IDLE_S`.
+        """
         self._position: tuple[int, int] | None = None
         self._reported_at = 0.0
         self._rates: deque[float] = deque([0.0], maxlen=3)
-        """The rates in the last reports of progress. The newest may already reflect a stall."""
+        """The steps per second in the last three status reports that showed progress.
+
+        Several values are kept, because a stall may already have lowered the newest one.
+        """
 
     def update(self, status: Report) -> None:
         """Take note of a new report."""

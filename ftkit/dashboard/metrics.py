@@ -17,13 +17,16 @@ from ftkit.dashboard.health import HEALTHS
 from ftkit.dashboard.text import state_label
 
 NUM_REPLICAS = 64
-"""The maximum number of replicas with series of their own. Replicas with problems come first."""
+"""The maximum number of replicas for which per-replica metrics are exported.
+
+In a larger job, the replicas that have problems are chosen first.
+"""
 
 _STATES = ("in epoch", "healing", "waiting", "spare", "starting", "leaving", "suspect", "hung", "gone")
 _PARTS = ("data", "compute", "wait", "recovery")
 
 Series = Iterable[tuple[tuple[str, ...], float | None]]
-"""The label values and the value of each series of a metric."""
+"""The data of one Prometheus metric: a `(label values, value)` pair for each time series."""
 
 
 def exposition(snapshot: Snapshot, accept: str) -> tuple[bytes, str]:

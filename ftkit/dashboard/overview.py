@@ -1,4 +1,7 @@
-"""Summarize a job for `ftkit jobs` from a few of its keys, so that a large job costs few requests too."""
+"""Summarize a job for the command `ftkit jobs`.
+
+Only a few etcd keys are read, so the number of requests stays small even for a large job.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,11 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
     job: str
     state: str
-    """`training`, `stalled` or `waiting` while a group runs, and otherwise `finished` or `stopped`."""
+    """The job's state.
+
+    While any replica group is running, it is `training`, `stalled` or `waiting`. Otherwise it is `finished`
+    or `stopped`.
+    """
     replicas: int
     """The number of live replica groups."""
     quorum: int | None
@@ -32,7 +39,10 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def overview(etcd: Etcd, job: str) -> Overview:
-    """Read a job's state. The quorum's first member stands for all, because they commit steps together."""
+    """Read the summary of one job from etcd.
+
+    All training replicas complete each step together, so only the first replica's progress is read.
+    """
     keys = JobKeys(job)
 
     def get(key: str, kind: type[T]) -> T | None:

@@ -1,8 +1,8 @@
-"""Connect to the first of several etcd servers that answers.
+"""Connect to whichever of several etcd servers answers first.
 
-One time limit cannot serve both a distant server, whose handshake takes seconds, and a quick change away from
-a server that has vanished. The attempts therefore overlap: each server gets a short head start on the next
-one, and all of them get the whole time limit.
+Trying one server at a time would need a timeout that is both long and short. A distant server needs seconds
+for its handshake, but a dead server should be skipped quickly. The attempts therefore overlap. Each starts
+shortly after the previous one, and each gets the full timeout.
 """
 
 from __future__ import annotations
@@ -17,20 +17,23 @@ CONNECT_S = 5.0
 """The time limit for connecting, which takes up to six round trips with DNS, TLS and a login."""
 HEAD_START_S = 0.5
 _PAUSE_S = 0.2
-"""The seconds until a server that has failed is asked again, while another server has not answered yet."""
+"""How many seconds to wait before retrying a server that has failed.
+
+Retries continue only as long as some other server has yet to answer.
+"""
 
 
 @dataclasses.dataclass
 class Attempt:
-    """The connection to one server, and the first request on it."""
+    """An attempt to connect to one etcd server. A first request tests whether the server works."""
 
     endpoint: str
     client: Any
     began: float
     greeting: Any = None
-    """The gRPC future of the request that is in flight or that was answered, or None after a failure."""
+    """The gRPC future of the test request, pending or done. It is reset to None after a failure."""
     greeted: float = 0.0
-    """When that request was started."""
+    """The value of `time.monotonic()` when the test request was sent."""
     error: Any = None
     """The gRPC error of the last failure."""
     retry_at: float = 0.0
@@ -58,7 +61,11 @@ class Dialer:
         self._wake.set()
 
     def dial(self, endpoints: Sequence[str]) -> tuple[Attempt | None, list[Any]]:
-        """Try the servers in order. Return the attempt that succeeded or None, and the others' errors."""
+        """Try the servers in order, and return `(attempt, errors)`.
+
+        `attempt` is the connection that succeeded, or None. `errors` holds the last gRPC error of each server
+        that has failed.
+        """
         attempts: list[Attempt] = []
         winner = None
         try:

@@ -1,4 +1,4 @@
-"""Find the jobs in an etcd without reading their keys, and delete a job that is not running."""
+"""List the jobs in etcd without downloading their data, and delete a job that is not running."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ def job_names(etcd: Etcd, start: str = ROOT, end: str = prefix_end(ROOT)) -> Ite
 
 
 def readable_job_names(etcd: Etcd) -> tuple[list[str], bool]:
-    """Return the sorted names of the jobs that this user may read, and whether the user may read all jobs."""
+    """List the jobs that the current etcd user may read.
+
+    Return the sorted job names and a flag. The flag is True if the user has permission to read all jobs.
+    """
     try:
         return sorted(job_names(etcd)), True
     except EtcdAuthError as error:
@@ -33,7 +36,10 @@ def readable_job_names(etcd: Etcd) -> tuple[list[str], bool]:
 
 
 def _readable_ranges(etcd: Etcd) -> Iterator[tuple[str, str]]:
-    """Yield the ranges of job keys that the user's roles allow reading. etcd shows users their own roles."""
+    """Yield the `(start, end)` ranges of job keys that the current etcd user may read.
+
+    The ranges come from the user's roles. etcd lets every user look up their own roles.
+    """
     if not etcd.settings.user:  # The user is named in a client certificate.
         return
     asked = rpc.AuthUserGetRequest(name=etcd.settings.user)
@@ -52,9 +58,10 @@ def count_keys(etcd: Etcd, prefix: str) -> int:
 
 
 def signs_of_life(keys: JobKeys) -> tuple[str, ...]:
-    """Return the prefixes of the keys that exist only while a replica group runs.
+    """Return the prefixes of the etcd keys that exist only while a replica group is running.
 
-    A group that is hung or suspended has only its metrics. A group that is starting may have only its size.
+    Callers must check all prefixes. A hung or suspended group has only a key under `keys.stats`. A group that
+    is starting may have only a key under `keys.sizes`.
     """
     return keys.members, keys.tickets, keys.stats, keys.sizes
 

@@ -1,7 +1,8 @@
-"""Read an etcd server's HTTP pages, which it serves on its client port next to gRPC.
+"""Read the HTTP pages of an etcd server, such as `/metrics`.
 
-The pages need no etcd user. They provide what gRPC does not: before 3.6 etcd reports its quota only in
-`/metrics`, and 3.6.0 to 3.6.11 answer a status request only for the root user.
+etcd serves these pages on the same port as gRPC, and they need no login. They provide information that is not
+always available through gRPC. Before version 3.6, etcd reports its storage quota only in `/metrics`. Versions
+3.6.0 to 3.6.11 answer a gRPC status request only for the root user.
 """
 
 from __future__ import annotations
@@ -42,12 +43,18 @@ def page(settings: EtcdSettings, endpoint: str, path: str) -> str:
 
 
 def number(metrics: str, name: str) -> int:
-    """Return the value of a metric without labels from the text of `/metrics`, or 0 if it is missing."""
+    """Return the value of the metric `name`, or 0 if the metric is missing.
+
+    `metrics` is the text of the `/metrics` page. Only metrics without labels are found.
+    """
     found = re.search(rf"^{name} (\d+(?:\.\d+)?(?:e\+\d\d)?)$", metrics, re.MULTILINE)
     return int(float(found[1])) if found else 0
 
 
 def label(metrics: str, name: str) -> str:
-    """Return the value of a metric's first label from the text of `/metrics`, or "" if it is missing."""
+    """Return the value of the first label of the metric `name`, or "" if the metric is missing.
+
+    `metrics` is the text of the `/metrics` page.
+    """
     found = re.search(rf'^{name}\{{\w+="([^"]*)"', metrics, re.MULTILINE)
     return found[1] if found else ""

@@ -17,7 +17,7 @@ _WAIT_S = 0.2
 
 
 class KnownAddresses:
-    """The last addresses to which each host name resolved. Any thread may use this class."""
+    """A cache of DNS results, for use while DNS is down. The class is thread-safe."""
 
     def __init__(self, hosts: Iterable[str]) -> None:
         """Start to resolve the host names in the background. IP addresses are ignored."""
@@ -29,7 +29,10 @@ class KnownAddresses:
                 self._look_up(host)
 
     def instead_of(self, host: str) -> str | None:
-        """Return a remembered address of `host` if DNS fails or is slow, and otherwise None."""
+        """Return a cached IP address to connect to instead of the name `host`, if DNS fails or is slow.
+
+        Return None if DNS works, or if no address is cached. The caller should then use the name.
+        """
         if host not in self._lookups:
             return None
         thread, answered = self._look_up(host)
@@ -39,7 +42,10 @@ class KnownAddresses:
         return None if answered.is_set() else random.choice(self._known[host])
 
     def _look_up(self, host: str) -> tuple[threading.Thread, threading.Event]:
-        """Return the running lookup of a name, and the event that it sets on success. Start one if needed."""
+        """Start a DNS lookup of `host` in a thread, unless such a lookup is already running.
+
+        Return the thread, and an event that is set when DNS has answered.
+        """
         with self._lock:
             if host not in self._lookups or not self._lookups[host][0].is_alive():
                 answered = threading.Event()

@@ -28,7 +28,10 @@ REMEDY = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Space:
-    """The size of an etcd server's database, and the size at which the server refuses writes, in bytes."""
+    """The current size of an etcd server's database and its quota, both in bytes.
+
+    The server refuses writes once the size reaches the quota.
+    """
 
     size: int
     quota: int
@@ -50,7 +53,7 @@ class Space:
 
     @property
     def warning(self) -> str:
-        """A warning with the remedy, or "" while there is enough space."""
+        """A message that says how full etcd is and how to free space, or "" if there is enough space."""
         return f"{self}, and a full etcd stops the job: {REMEDY}" if self.is_low else ""
 
 
@@ -66,7 +69,7 @@ def read_space(etcd: Etcd) -> Space | None:
 
 
 class SpaceGauge:
-    """The latest reading of `read_space`, which is repeated at most once a minute."""
+    """Caches the result of `read_space`, so that etcd is asked at most once a minute."""
 
     def __init__(self, etcd: Etcd) -> None:
         self._etcd = etcd
@@ -75,7 +78,7 @@ class SpaceGauge:
 
     @property
     def is_due(self) -> bool:
-        """Whether the next call of `read` asks etcd."""
+        """Whether the cached result has expired, so that the next call of `read` sends a request to etcd."""
         return time.monotonic() >= self._read_at + CHECK_S
 
     def read(self) -> Space | None:
