@@ -100,16 +100,17 @@ def _run(module: str, **flags: object) -> Any:
 
 
 def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
-    """Measure ftkit's checkpoints: run one job that saves them, and then one job that resumes from them.
+    """Run one job that saves checkpoints and two jobs that resume from them, and return the figures.
 
-    Every replica takes its own measurements. The result holds the worst value among the replicas.
+    Each figure is that of the slowest or largest replica. `resume_s` is the time of one replica alone,
+    because torch's methods also load in one process. For `resume_all_s`, all replicas read at once.
     """
     found = {}
-    for kind in ("save", "resume"):
+    for kind, groups in (("save", args.groups), ("resume", 1), ("resume_all", args.groups)):
         with EtcdServer(data_dir=folder / f"etcd-{kind}") as etcd:
             words = ("--etcd", etcd.url, "--checkpoint-dir", folder / "checkpoints", "--checkpoint-keep", 1)
-            flags = {"kind": kind, "mib": mib, **chosen(args, "groups", "period_ms", "reps")}
-            with launch(_WORKER, folder, args.groups, 1, *words, **flags) as job:
+            flags = {"kind": kind, "mib": mib, "groups": groups, **chosen(args, "period_ms", "reps")}
+            with launch(_WORKER, folder, groups, 1, *words, **flags) as job:
                 job.wait(120 + args.reps * (mib / 20 + args.period_ms / 100))
         found[kind] = [json.loads(path.read_bytes()) for path in folder.glob(f"{kind}.*.json")]
 
@@ -122,5 +123,6 @@ def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
         "first_stall_s": round(max(one["stall_s"][0] for one in found["save"]), 4),
         "durable_s": slowest("durable_s"),
         "extra_mib": None if None in extra else max(extra),
-        "resume_s": round(max(one["resume_s"] for one in found["resume"]), 4),
+        "resume_s": round(found["resume"][0]["resume_s"], 4),
+        "resume_all_s": round(max(one["resume_s"] for one in found["resume_all"]), 4),
     }
