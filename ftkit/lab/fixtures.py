@@ -129,7 +129,7 @@ def chaos_job(tmp_path: Path, chaos_etcd: EtcdServer) -> Iterator[Callable[..., 
             injector: bool = False,
             **settings: object,
         ) -> LaunchedJob:
-            job, log = f"chaos-{time.monotonic_ns()}", tmp_path / "launch.log"
+            job, log = str(settings.pop("job", f"chaos-{time.monotonic_ns()}")), tmp_path / "launch.log"
             command = ["--groups", groups, "--etcd", etcd or chaos_etcd.url, "--job", job]
             command += ["--restart-delay", 0.2, "--max-restarts", -1, "--grace", 10, "--"]
             command += [*(("-m", "ftkit.lab.faults.inside") if injector else ()), script, *words]

@@ -73,7 +73,7 @@ def test_the_first_script_is_killed_and_resumed(
     assert "epochs=8" in slowed
     assert "if False" in slowed
     script.write_text("import time\n" + slowed, encoding="utf-8")
-    job = chaos_job(script, groups=2)
+    job = chaos_job(script, groups=2, job="first")
     quorum_id = job.wait_training("trainer-0", "trainer-1")
     job.wait(lambda _: "step 100:" in job.log.read_text(), "the first evaluation")
     job.strike("kill", "trainer-0")
@@ -84,7 +84,7 @@ def test_the_first_script_is_killed_and_resumed(
     assert printed == [str(100 * (i + 1)) for i in range(5)]
 
     script.write_text(whole, encoding="utf-8")
-    again = chaos_job(script, groups=2)
+    again = chaos_job(script, groups=2, job="first")
     again.launch.wait(100)
     assert again.log.read_text().count("resumed at step 563 ") == 2
 
