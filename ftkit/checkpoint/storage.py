@@ -199,7 +199,12 @@ class Storage:
             _make_folder(os.path.dirname(full))
             with open(full, "wb" if replace else "xb") as file:
                 try:
-                    file.writelines(parts)
+                    for part in parts:
+                        start = file.tell()
+                        file.write(part)
+                        if durable and len(part) >= 1 << 20 and hasattr(os, "posix_fadvise"):
+                            # Linux starts writing these pages to disk now, instead of in `fsync`.
+                            os.posix_fadvise(file.fileno(), start, len(part), os.POSIX_FADV_DONTNEED)
                     file.flush()
                     if durable:
                         os.fsync(file.fileno())

@@ -5,10 +5,13 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
+import os
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import checkpoint_name
@@ -154,6 +157,9 @@ class Saver:
             attempt.error = error
         finally:
             self.staged.set()
+        if sys.platform == "linux":  # There, `nice` affects only this thread and the threads that it starts.
+            with suppress(OSError):
+                os.nice(10)  # Training no longer waits for this thread, so training gets the CPU first.
         if previous is not None:
             previous.join()
         if changed:
