@@ -107,6 +107,8 @@ def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
     """
     found = {}
     for kind, groups in (("save", args.groups), ("resume", 1), ("resume_all", args.groups)):
+        for shard in folder.glob("checkpoints/*/*.safetensors"):
+            shard.read_bytes()  # torch's methods also load files that are in the page cache.
         with EtcdServer(data_dir=folder / f"etcd-{kind}") as etcd:
             words = ("--etcd", etcd.url, "--checkpoint-dir", folder / "checkpoints", "--checkpoint-keep", 1)
             flags = {"kind": kind, "mib": mib, "groups": groups, **chosen(args, "period_ms", "reps")}
