@@ -62,7 +62,10 @@ def _start_logging(settings: Settings) -> Origin:
 
 @contextlib.contextmanager
 def _reachable(settings: Settings) -> Iterator[Settings]:
-    """Yield settings with real endpoints, after starting or finding the embedded etcd if it is requested."""
+    """Yield settings that contain the addresses of the etcd servers.
+
+    With `FTKIT_ETCD=embedded`, this starts the local etcd server, or finds it if it is already running.
+    """
     if not settings.embedded:
         yield settings
         return

@@ -37,7 +37,7 @@ A larger layout is omitted. The fingerprint still detects a different model.
 
 
 class Admitted(NamedTuple):
-    """The answer that a replica group may join the job.
+    """A confirmation that a replica group may join the job.
 
     `revision` is the etcd revision of the job's config that the group was checked against. `token` is the
     secret that the job's members share.
@@ -170,7 +170,8 @@ class Admission:
         """Check this group against the job's config in etcd, and write that config if it is missing.
 
         Return `Admitted`, or a string with the reason why the group must wait. If etcd has lost its data, a
-        member restores the config, or adopts the secret of a group that wrote the config first (I8).
+        running group writes the config back. If another group has written a config first, this group adopts
+        that group's secret (invariant I8).
 
         Raises:
             JobMismatch: live members have agreed on a different config.
@@ -208,10 +209,10 @@ class Admission:
                 return Admitted(written.revision, self._token or self._config.token)
 
     def _check_alive(self) -> None:
-        """Raise KeeperError if etcd says that this run of the group has ended.
+        """Raise KeeperError if etcd records that this replica group has died since it last started.
 
-        A replacement keeper makes this check. The group may have been declared dead after the previous keeper
-        process died.
+        A keeper (the group's sidecar process) makes this check when it replaces a keeper that has died. The
+        group may have been declared dead in the meantime.
         """
         kv = self._etcd.get(self._keys.departed_of(self._replica_id))
         departed = None if kv is None else decode("departed", kv.key, kv.value)
@@ -229,8 +230,8 @@ class Admission:
     def _in_earlier_training(self, training: int) -> str | None:
         """Return the id of a live group that is still in an earlier training, or None.
 
-        A script may run several trainings one after another, and `training` is the index of this group's.
-        Raise Overtaken if another group has already moved on to a later one.
+        A script may run several trainings one after another, and `training` is the index of the one that this
+        group is starting. Raise Overtaken if another group is already in a later training.
         """
         for record in self._others():
             if record is not None and record.training > training:

@@ -48,10 +48,11 @@ class CheckpointStatus:
             self._publish(NewestCheckpoint(step=report.step, time=report.time))
 
     def look(self) -> None:
-        """Check whether etcd marks the job as finished, and remember the mark.
+        """Remember whether etcd has ever marked the job as finished.
 
-        The mark is deleted when replicas next form a quorum (a set of replicas that train together). Starting
-        at step 0 after a finished job is expected, and must not cause the warning about lost state.
+        A job that starts at step 0 after it has finished has lost nothing, so it must not get the warning
+        about lost state. The mark must be remembered, because etcd's copy is deleted when training starts
+        again.
         """
         self._has_finished = self._has_finished or self._view.finished is not None
 

@@ -48,7 +48,7 @@ _MOST_STARTS = 5
 _STARTS_WITHIN_S = 60.0
 """The time window in seconds for the limit on keeper restarts.
 
-The client gives up if it would need more than `_MOST_STARTS` starts within this window.
+The keeper process is started at most `_MOST_STARTS` times within this window.
 """
 
 _FROM_KEEPER: msgspec.json.Decoder[msg.ToRank] = msgspec.json.Decoder(msg.ToRank)
@@ -109,10 +109,9 @@ class KeeperClient:
         replacement keeper.
         """
         self._following: Quorum | None = None
-        """A quorum that the keeper announced before this rank asked for one.
+        """The next quorum, if the keeper announced it while this rank was still training in the current one.
 
-        The rank is still training in the current quorum. This value is copied to `_running` when the rank
-        switches.
+        The value is copied to `_running` when the rank switches to the next quorum.
         """
         self._closed = threading.Event()
         self._is_over = False
@@ -319,7 +318,10 @@ class KeeperClient:
         self._offer_stacks()
 
     def _offer_stacks(self) -> None:
-        """Open the connection on which the keeper asks for this rank's stacks. Training does not need it."""
+        """Open a second connection to the keeper process, over which it can request this rank's stack traces.
+
+        If the connection fails, training continues without it.
+        """
         assert self._address is not None, "connected"
         host, port, secret = self._address.host, self._address.port, self._address.secret.encode()
         try:

@@ -124,7 +124,7 @@ class CoreDriver:
             self._rewrite_outdated_record()
 
     def _rewrite_outdated_record(self) -> None:
-        """Make the core write its keys again if etcd still shows this group's previous addresses."""
+        """Register this replica group in etcd again if etcd still shows the group's previous addresses."""
         own = self._core.record
         if own is None or self._core.frozen:
             return
@@ -134,7 +134,7 @@ class CoreDriver:
 
     @property
     def seen(self) -> Seen:
-        """The core's copy of the etcd keys. Callers only read it."""
+        """The state machine's cached copy of the job's etcd keys. Callers must not modify it."""
         return self._core.seen
 
     def close(self) -> None:
@@ -193,7 +193,10 @@ class CoreDriver:
         return self._core.complaint()
 
     def who_remains(self, question: WhoRemains) -> Remaining | None:
-        """Answer a rank's question about the members of a quorum. Return None if etcd cannot tell."""
+        """Tell a rank which members of its quorum are still in the job.
+
+        Return None if the cached etcd keys are too old to answer the question.
+        """
         self._check_staleness()
         age_s = self.etcd_age()
         if age_s is None or not can_tell(self._core.seen, question.quorum_id):
@@ -238,20 +241,22 @@ class CoreDriver:
             self._ask_admission()
 
     def etcd_age(self) -> float | None:
-        """Return how many seconds ago this keeper last knew that its copy of the etcd keys was up to date.
+        """Return how many seconds ago the cached etcd keys were last known to be up to date.
 
-        Return None if the copy has never been up to date.
+        Return None if the cache has never been up to date.
 
-        Two things are required: etcd answers, and the state machine has seen all changes. A successful lease
-        renewal shows only the first (I3). For example, the other groups may have formed a quorum without this
-        group, and the watch may not have delivered that change yet.
+        The cache is up to date when etcd answers and the state machine has seen all changes. A successful
+        lease renewal proves only that etcd answers. For example, the other groups may have formed a quorum
+        without this group, and the watch may not have delivered that change yet. Acting on such a cache could
+        split the job in two (invariant I3).
         """
         return None if self._known_at is None else time.monotonic() - self._known_at
 
     def _check_staleness(self) -> None:
-        """Tell the state machine if its copy of the etcd keys may be out of date (I3).
+        """Tell the state machine if its copy of the etcd keys may be out of date.
 
         This check runs before other events are handled, so that the state machine does not act on old data.
+        Old data could let two sets of replicas train separately (invariant I3).
         """
         heard, broken, now = self.lease.heard, self._watcher.broken_since, time.monotonic()
         if self._core.record is None or heard == 0.0:

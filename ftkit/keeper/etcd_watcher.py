@@ -19,7 +19,7 @@ from ftkit.etcd.watch import Watch, WatchEvent
 class ConfigSeen(NamedTuple):
     """A notice that the keeper must read the job's shared settings from etcd again.
 
-    The notice is sent when the `config` key changes. It is also sent when the watch lists all keys afresh,
+    The notice is sent when the `config` key changes. It is also sent when the watch reads all keys again,
     because etcd may have lost its data.
     """
 
@@ -120,13 +120,13 @@ class EtcdWatcher:
 
 
 class StalenessDetector:
-    """A detector for periods in which a keeper's copy of the etcd keys may be out of date (I3).
+    """A detector for periods in which a keeper's copy of the etcd keys may be out of date.
 
     The copy becomes stale when etcd has not answered for one lease TTL. Either etcd was unreachable, or this
     process was suspended.
 
     A new answer from etcd does not end that period, because missed changes may still be on their way. The
-    watches must also catch up.
+    watches must also catch up. This helps to prevent a split brain (invariant I3).
 
     The class reads no clock. The caller passes in all times.
     """

@@ -86,7 +86,7 @@ class EtcdWriter:
         self._closed = False
         self._admission: Admission | None = None
         self._config_revision = 0
-        """The etcd revision of the job's config at the time when this group was checked against it.
+        """The etcd revision of the job's `config` key when this group's settings were compared with it.
 
         The group's first registration succeeds only if the config is still at this revision.
         """

@@ -44,7 +44,7 @@ class HangMonitor:
 
     @property
     def hangs(self) -> bool:
-        """Whether the group is excluded because it hangs."""
+        """Whether this replica group is excluded from training because it hangs."""
         return self._detector.hangs
 
     def check(self, ranks: Mapping[int, RankProgress], complaint: int, passed_s: float) -> Verdict | None:

@@ -81,7 +81,7 @@ class JobSize:
         return size
 
     def _oldest(self) -> int:
-        """Return the size that was stored first, or 0 if there is none."""
+        """Return the replica count that was stored in etcd first, or 0 if no group has stored one."""
         found, _ = self._etcd.list(self._prefix)
         return min(((kv.mod_revision, int(kv.value)) for kv in found if kv.value.isdigit()), default=(0, 0))[
             1

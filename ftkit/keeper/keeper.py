@@ -71,7 +71,7 @@ _FOLLOW_S = 0.05
 The ranks of a group usually all leave at the same step.
 """
 _LISTING_S = 0.02
-"""The seconds between two checks of whether etcd has listed the members."""
+"""The polling interval in seconds while waiting for the first list of members from etcd."""
 _RECOVERY_S = 0.1
 """The seconds by which a dead group's keeper delays its cleanup.
 
@@ -123,10 +123,10 @@ class Keeper:
         self._stall = StallClock(settings.timeout)
         self._hangs = HangMonitor(settings)
         self._speaks = False
-        """Whether this group comes first in the current quorum's list of members.
+        """Whether this replica group is the first member of the current quorum, and so reports for the job.
 
-        That group publishes its metrics right after the quorum's first step, without waiting for the regular
-        interval. It also checks how full etcd is.
+        The first member publishes its metrics right after the quorum's first step, without waiting for the
+        regular interval. It also checks how full etcd is.
         """
         self._progress: ProgressReader | None = None
         self._progress_file = request.progress_file
@@ -311,10 +311,11 @@ class Keeper:
         )
 
     def _on_admitted(self, admitted: Admitted) -> None:
-        """Handle the answer that this group may join the job.
+        """Handle the confirmation that this replica group may join the job.
 
-        The first answer releases the messages that the ranks have sent so far to the state machine. A later
-        answer may carry a new job secret, if etcd has lost its data. The ranks are then sent that secret.
+        The ranks' messages are held back until the first confirmation, and then go to the state machine. If
+        etcd loses its data, another confirmation follows. It may carry a new job secret, which is sent to the
+        ranks.
         """
         before, self._admitted = self._admitted, admitted
         if before is None:
@@ -387,7 +388,11 @@ class Keeper:
                 self._on_effect(ev.Waiting(why))
 
     def _on_unreachable(self, message: str) -> None:
-        """End the group with an error that a launcher does not restart, because a setting is wrong."""
+        """Stop this replica group because its peers cannot connect to it.
+
+        The ranks raise a ConfigError. The launcher does not restart them, because a setting must be fixed
+        first.
+        """
         if not self._is_ending:
             self._tell_all(msg.Refused(error=errors.ConfigError.__name__, message=message))
             address = host_of(self._group.hellos[0].rendezvous)
@@ -484,7 +489,7 @@ class Keeper:
         return None if self._times.latest is None else self._times.latest.totals
 
     def _last_totals(self) -> Totals | None:
-        """Return the goodput totals that this group must store as it exits, if any."""
+        """Return the counters of productive and lost time to write to etcd at exit, or None."""
         totals, goodbye = self._totals(), self._group.goodbye()
         if totals is not None and goodbye is not None and goodbye.finished:
             return msgspec.structs.replace(totals, end="finished")

@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 
 CHECK_S = 0.1
 _STACKS_S = 3.0
-"""The most seconds that hung ranks get to send their stacks before they are killed."""
+"""The maximum seconds to wait for the stack traces of hung ranks before killing those ranks."""
 _MOST_S = 0.3
-"""The most seconds that one check adds to the timers for hangs and suspensions.
+"""The maximum seconds that a single check adds to the timers that detect hung and suspended ranks.
 
 A longer gap between checks may mean that the keeper itself was suspended. That time must not count against
 the ranks.
@@ -161,7 +161,7 @@ class LivenessMonitor:
             self._on_progress({rank: progress for rank, progress in found.items() if progress}, passed)
 
     def _check(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
-        """Check one rank, and return its progress unless it is suspended."""
+        """Check whether one rank is suspended or hangs. Return its progress, or None if it is suspended."""
         stops = process_state(process.pid) in ("T", "t")
         process.stopped_s = process.stopped_s + passed if stops else 0.0
         if process.is_stopped != (stops and process.stopped_s >= self._freeze_grace):

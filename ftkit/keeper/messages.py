@@ -102,7 +102,10 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
 
 class Moved(msgspec.Struct, frozen=True, kw_only=True, tag="moved"):
-    """A rank's notice that its host has a new address. The fields replace those of `Hello`."""
+    """A rank's notice that its host has a new network address.
+
+    The fields replace the addresses that the rank sent in its `Hello` message.
+    """
 
     transport: str
     rendezvous: str
@@ -133,18 +136,21 @@ class Timings(msgspec.Struct, frozen=True, tag="timings"):
     straggler: Straggler | None
     """How slow this group is, if it is a straggler."""
     totals: Totals | None
-    """How the job has used its time, if the rank knows that."""
+    """The job's counters of productive and lost time, or None if the rank does not know them."""
 
 
 class Stored(msgspec.Struct, frozen=True, tag="stored"):
-    """The job's goodput totals from etcd, and a text that identifies the run of the receiving group."""
+    """The keeper's message with the job's counters of productive and lost time, as read from etcd.
+
+    `run` identifies the execution of the job to which the receiving replica group belongs.
+    """
 
     totals: Totals
     run: str
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
-    """The keeper's notice to a rank that the group has become a member of the job."""
+    """The keeper's notice to a rank that its replica group has joined the job."""
 
     job_token: str
     """The secret shared by the job's members, which authenticates state transfers."""
@@ -162,7 +168,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag="heartbeat"):
     """The seconds since the keeper last knew that its copy of the etcd keys was up to date.
 
     The value is None if the copy has never been up to date. The rank stops committing steps when the value
-    exceeds `outage_grace` (I3).
+    exceeds `outage_grace`, which prevents a split brain (invariant I3).
     """
 
 
@@ -179,11 +185,14 @@ class Refused(msgspec.Struct, frozen=True, kw_only=True, tag="refused"):
 
 
 class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
-    """The keeper's notice to a rank that the group's exit is recorded in etcd and the keeper is exiting."""
+    """The keeper's last message to a rank, which confirms that the group's exit is recorded in etcd."""
 
 
 class WhoRemains(msgspec.Struct, frozen=True, tag="who_remains"):
-    """A rank's question which of `seats`, members of the quorum `quorum_id`, are still in the job."""
+    """A rank's request to find out which replicas are still in the job.
+
+    `seats` lists the replicas to check. They are members of the quorum `quorum_id`.
+    """
 
     number: int
     quorum_id: int
@@ -191,7 +200,10 @@ class WhoRemains(msgspec.Struct, frozen=True, tag="who_remains"):
 
 
 class Remaining(msgspec.Struct, frozen=True, tag="remaining"):
-    """The answer to the `WhoRemains` with the same `number`. For `etcd_age_s`, see `Heartbeat`."""
+    """The keeper's reply to a `WhoRemains` request, with the names of the replicas that are still in the job.
+
+    `number` identifies the request. `etcd_age_s` is the age in seconds of the etcd data behind the reply.
+    """
 
     number: int
     names: tuple[str, ...]
@@ -212,11 +224,17 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
 
 
 class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):
-    """A rank's question which replicas it can copy unchanged tensors from before it requests a quorum."""
+    """A new rank's request for a list of replicas from which it can download frozen tensors.
+
+    The rank downloads these tensors before it joins the training.
+    """
 
 
 class Source(msgspec.Struct, frozen=True):
-    """A member of the current quorum, with the transport address of its rank that matches the asking rank."""
+    """A running replica from which a new rank can download tensors.
+
+    `address` belongs to the rank of that replica that corresponds to the new rank.
+    """
 
     replica_id: str
     address: str
@@ -224,7 +242,7 @@ class Source(msgspec.Struct, frozen=True):
 
 
 class Sources(msgspec.Struct, frozen=True, tag="sources"):
-    """The keeper's answer to `AskSources`, with the best source first."""
+    """The keeper's reply to `AskSources`: the replicas to download tensors from, with the best one first."""
 
     quorum_id: int
     sources: tuple[Source, ...]

@@ -62,11 +62,14 @@ class Ends(msgspec.Struct, frozen=True, tag="ends"):
     asked: bool = False
     """Whether a signal or an operator asked the group to leave."""
     totals: Totals | None = None
-    """How the job had used its time by then, if the group knew that."""
+    """The job's counters of productive and lost time at the exit, or None if they are unknown."""
 
 
 class Saved(msgspec.Struct, frozen=True, tag="saved"):
-    """The message that the job has checkpoints turned on, with the step of the newest one or an error."""
+    """A message to the launcher with the step of the newest checkpoint, or the error of a failed checkpoint.
+
+    It is sent only if checkpoints are turned on.
+    """
 
     group: str
     step: int | None

@@ -80,7 +80,10 @@ class RankProgress(msgspec.Struct):
     """
     transfer_done: int = 0
     transfer_total: int = 0
-    """The size in bytes of a long state transfer to this rank, or 0. `transfer_done` bytes have arrived."""
+    """The total bytes of a long state transfer to this rank, or 0 if there is no such transfer.
+
+    `transfer_done` is the number of bytes that have arrived.
+    """
     section_s: float = 0.0
     """The time limit in seconds of the `Manager.section` block that the script is in, or 0 for none."""
     section: bytes = b""
@@ -137,7 +140,10 @@ class _Slots:
 
 
 class ProgressWriter(_Slots):
-    """The trainer's writer for one rank's slot. This class is not thread-safe."""
+    """Writes one rank's progress to the shared memory that the keeper reads.
+
+    This class is not thread-safe.
+    """
 
     def __init__(self, path: str, rank: int) -> None:
         super().__init__(path)
@@ -150,17 +156,17 @@ class ProgressWriter(_Slots):
             logger.info("the exit of this process will be detected only by its pidfd: %s", error)
 
     def write(self, progress: RankProgress) -> None:
-        """Increment `progress.mark` and write the progress to the rank's slot."""
+        """Write this rank's progress to shared memory, after incrementing the counter `progress.mark`."""
         progress.mark += 1
         mark, version, *rest = msgspec.structs.astuple(progress)
         _RECORD.pack_into(self.memory, self._at, mark, *version, *rest, mark)
 
 
 class ProgressReader(_Slots):
-    """The keeper's reader for all slots."""
+    """Reads the progress of all ranks from shared memory. The keeper process uses this class."""
 
     def read(self, rank: int) -> RankProgress:
-        """Return a rank's progress. Retry the read if the slot is being written concurrently."""
+        """Return a rank's progress. Retry if the rank is writing its progress at the same moment."""
         for _ in range(100):
             mark, quorum, step, phase, *rest, section, last = _RECORD.unpack_from(self.memory, rank * _SLOT)
             if mark == last:

@@ -48,7 +48,7 @@ An unreachable replica group that has trained for longer keeps running. Exiting 
 class Reachability:
     """Checks whether other replica groups can connect to this group, and acts on the result.
 
-    The caller must use this object only from the event loop of the keeper, the group's helper process.
+    This class is not thread-safe. Use it only on the event loop of the keeper (the group's sidecar process).
     """
 
     def __init__(

@@ -119,7 +119,7 @@ class ReplicaGroup:
         """Return an event that names the quorum that all ranks have entered.
 
         Return None if the ranks are not all in the same quorum. Once every rank has committed a step in that
-        quorum, the event also says how far training has come.
+        quorum, the event also holds the last step that all ranks have committed.
         """
         said = list(self._entered.values())
         if len(said) < self.size or len({e.quorum_id for e in said}) > 1:

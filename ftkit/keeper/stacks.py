@@ -199,7 +199,7 @@ class _Answer:
                 self.sock.send(_ASK, socket.MSG_OOB)
 
     def receive(self) -> None:
-        """Read what has arrived."""
+        """Read the next bytes of the rank's stack traces from the socket, without blocking."""
         try:
             data = self.sock.recv(1 << 16)
         except BlockingIOError:

@@ -21,9 +21,15 @@ FOLLOW_UP_S = 2.0
 The metrics are first published at the change itself. Only the second publication can show the new step rate.
 """
 SHARED_WRITES = 4
-"""The publications per `stats_interval` of all groups together, apart from the quorum's first member."""
+"""How many times per `stats_interval` the replica groups may publish metrics, in total.
+
+The publications of the quorum's first member are not counted.
+"""
 ROUTINE_BURST = 8
-"""The number of routine changes in a row, such as the start of a section, that are published at once."""
+"""How many minor changes in a row are published immediately, before a rate limit applies.
+
+An example of a minor change is the start of a `Manager.section` block.
+"""
 BEHIND_S = 2.0
 """The seconds that the other ranks of a group must wait for a rank before it is reported as lagging."""
 
@@ -63,18 +69,21 @@ class StepTimes:
     def __init__(self) -> None:
         self.latest: Timings | None = None
         self._before: Timings | None = None
-        """The report that was the latest when the means were last computed."""
+        """The baseline report. The next mean step times cover the steps since this report."""
         self._means: dict[str, float] = {}
 
     def hear(self, timings: Timings) -> None:
-        """Remember a report. The first one only marks the start, because it includes the startup."""
+        """Store a report of step times from rank 0.
+
+        The first report serves only as a baseline for later ones, because its times include the startup.
+        """
         self.latest, self._before = timings, self._before or timings
 
     def add_to(self, stats: Stats, now: float) -> Stats:
-        """Return `stats` with the means over the steps since the previous call.
+        """Return a copy of `stats` with the step rate and the mean step times since the previous call.
 
-        A step may be longer than the time between two calls. The previous means are then kept, and the step
-        rate falls only once that step is overdue.
+        If no step has finished since that call, the previous values are reused. The step rate starts to fall
+        once the current step has taken longer than the earlier steps did on average.
         """
         latest, before = self.latest, self._before
         if latest is None or before is None:
@@ -93,13 +102,16 @@ class StepTimes:
 
 
 def transfer_of(ranks: Sequence[RankProgress | None]) -> tuple[int, int]:
-    """Return the finished and the total bytes of the long state transfers to the ranks on this machine."""
+    """Return `(bytes received, total bytes)` of long state transfers, summed over this machine's ranks."""
     known = [progress for progress in ranks if progress is not None]
     return sum(p.transfer_done for p in known), sum(p.transfer_total for p in known)
 
 
 def transfer_news(done: int, total: int) -> int:
-    """Return a value that changes when a transfer starts or ends, and with each twentieth of it."""
+    """Return the progress of a state transfer in units of 5 %, or -1 if there is no transfer.
+
+    The metrics are published whenever this value changes.
+    """
     return 20 * done // total if total else -1
 
 
@@ -144,7 +156,7 @@ class StallClock:
         self._since = 0.0
 
     def read(self, progress: RankProgress, now: float) -> float:
-        """Return the seconds without a step if they exceed the limit, and otherwise 0."""
+        """Return the seconds since the last completed step, or 0 while that time is within the limit."""
         steps = (progress.committed, progress.inner_steps)
         if steps != self._steps:
             self._steps, self._since = steps, now
@@ -154,9 +166,9 @@ class StallClock:
 class StatsSchedule:
     """A timer that decides when to publish a group's metrics.
 
-    etcd keeps every write until its history is compacted, so the writes of the whole job are limited. The
-    quorum's first member publishes once per interval, which keeps the job's step up to date. The other groups
-    share `SHARED_WRITES` publications per interval.
+    Each write takes up space in etcd until etcd compacts its history. The timer therefore limits how often
+    the job writes. The quorum's first member publishes once per interval, which keeps the job's step up to
+    date. All other groups together publish `SHARED_WRITES` times per interval.
 
     The timer also remembers the progress at the last publication, from which rates such as steps per second
     are computed.
@@ -169,10 +181,14 @@ class StatsSchedule:
         self._news: object = None
         self._routine: object = None
         self._credit = float(ROUTINE_BURST)
-        """The number of changes of `routine` that may still be published early."""
+        """How many more minor changes may be published immediately, without waiting for the interval."""
 
     def resize(self, num_groups: int, *, is_first: bool) -> None:
-        """Adapt the interval to the size of the job, and to whether this is the quorum's first member."""
+        """Set how often this replica group publishes its metrics.
+
+        The quorum's first member (`is_first`) keeps the configured interval. The other groups publish less
+        often as the job grows.
+        """
         self._interval_s = self._base_s * (1.0 if is_first else max(1.0, (num_groups - 1) / SHARED_WRITES))
 
     def due(
