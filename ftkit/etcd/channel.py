@@ -58,7 +58,7 @@ The watches of a server that is partitioned from its cluster would otherwise sta
 """
 
 LEARNER = "not supported for learner"
-"""How a server that is still being added to its cluster refuses a request.
+"""The error text from an etcd server that is still being added to its cluster.
 
 The status code is UNAVAILABLE up to etcd 3.5, and FAILED_PRECONDITION from 3.6 on.
 """
@@ -184,7 +184,7 @@ class Channel:
         self._timeouts = 0
         """The number of consecutive requests that timed out."""
         self._connect_s = 0.0
-        """How long it took to connect, which is a few round trips."""
+        """The seconds that connecting to the server took. Connecting needs a few network round trips."""
         self._closed = False
         self._addresses = KnownAddresses(_split(endpoint)[0] for endpoint in settings.endpoints)
         self._dialer = Dialer(
@@ -194,7 +194,7 @@ class Channel:
         )
         self._dialing = threading.Lock()
         self._dial_error: EtcdError | None = None
-        """The error of the last failure to connect, which all threads that waited for it raise."""
+        """The error of the last failed attempt to connect. All threads that waited for it raise it."""
 
     @property
     def endpoint(self) -> str:
@@ -259,7 +259,7 @@ class Channel:
         )(self._send, once)
 
     def _attempt_s(self, timeout_s: float) -> float:
-        """Return the time limit of one attempt, which always allows for a round trip."""
+        """Return the timeout for one attempt at a request. It is long enough for one network round trip."""
         round_trip_s = min(_ATTEMPT_S, self._connect_s / 2)
         return max(round_trip_s, min(timeout_s, max(_ATTEMPT_S, 2 * self._connect_s)))
 
@@ -283,7 +283,7 @@ class Channel:
             raise Unsent(f"the connection to etcd at {self.where} was replaced") from None
 
     def answered(self) -> None:
-        """Note that a server has answered."""
+        """Record the time at which an etcd server has answered, and reset the count of timeouts."""
         self.heard = time.monotonic()
         self._timeouts = 0
 
@@ -363,13 +363,19 @@ class Channel:
             winner.client.close()
 
     def _why_unreachable(self, raw: list[grpc.RpcError]) -> EtcdError:
-        """Return the most useful of the servers' errors, which is one that the user has to correct."""
+        """Choose the error to report when no etcd server could be reached.
+
+        An authentication error is preferred, because the user has to fix it.
+        """
         errors = [translate(error, self.where) for error in raw]
         hint = f"; {_NONE_AT_ALL}" if self.where == USUAL_PLACE and not self.heard else ""
         return next((e for e in errors if isinstance(e, EtcdAuthError)), Unsent(f"{errors[0]}{hint}"))
 
     def _greet(self, client: Any) -> Any:
-        """Start the first request on a new connection: the login, or else gRPC's standard health check."""
+        """Send a first request to test a new connection, and return its gRPC future.
+
+        The request is a login if a user is configured, and gRPC's standard health check otherwise.
+        """
         if self.settings.user:
             ask, request = rpc.AuthStub(client.channel).Authenticate, self._login()
         else:

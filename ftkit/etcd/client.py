@@ -311,9 +311,10 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
 
 
 def _status_without_root(channel: Channel) -> EtcdStatus:
-    """Piece together the status of a server that answers status requests only for the root user.
+    """Build a server's status from its `/metrics` page and from requests that any user may send.
 
-    The version is empty if the server does not serve `/metrics` either.
+    Some etcd versions answer a status request only for the root user. The `version` field is empty if the
+    server does not serve `/metrics`.
     """
     text = metrics.page(channel.settings, channel.endpoint, "/metrics")
     member_id = cluster_id = 0

@@ -54,7 +54,7 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How slow this replica is, if it is consistently slower than the others."""
     bytes_healed: int = 0
     transfer: tuple[int, int] = (0, 0)
-    """The finished and the total bytes of a long state transfer to this replica, while it runs."""
+    """`(bytes received, total bytes)` of a long state transfer to this replica, while the transfer runs."""
     inner_steps: int = 0
     """The number of local optimizer steps with LocalSGD or DiLoCo.
 
@@ -62,7 +62,7 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
     inner_steps_per_s: float = 0.0
     behind: str = ""
-    """The ranks of this replica group that its other ranks are waiting for."""
+    """A description of the ranks that lag behind, so that the rest of this replica group waits for them."""
     drifted: int = 0
     """How often this replica's state was found to have diverged, and was replaced with a peer's state."""
     drifted_at: int = 0
@@ -75,7 +75,7 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     The value stays 0 until that time exceeds the `timeout` setting.
     """
     hang: str = ""
-    """A description of the hang for which this replica is excluded from the job."""
+    """A description of this replica's hang, if the replica is excluded from the job because it hangs."""
     checkpoint_error: str = ""
     """Why this replica's last checkpoint has failed. It is empty again after a checkpoint has succeeded."""
 
@@ -86,7 +86,7 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     step: int | None = None
     """The step of the checkpoint, or None if the directory has no checkpoint yet."""
     time: float = 0.0
-    """The time of its commit, in seconds since 1970."""
+    """The time at which the checkpoint was completed, in seconds since 1970."""
 
 
 KINDS: dict[str, type] = {
@@ -181,7 +181,7 @@ class JobKeys:
 
 
 def timeline_kept(quorum_bytes: int) -> int:
-    """Return how many quorums of this size are kept in the job's history (timeline)."""
+    """Return how many past quorums to keep in the job's history if each record takes `quorum_bytes` bytes."""
     return max(_FEWEST_KEPT, min(TIMELINE_KEPT, TIMELINE_BYTES // max(1, quorum_bytes)))
 
 

@@ -46,7 +46,11 @@ class LeaseKeeper:
         self._ttl_s = ttl_s
         self._longest_period_s = min(period_s, ttl_s / 3)
         self._round_trips: deque[float] = deque(maxlen=8)
-        """How long the last renewals took. The shortest time shows the network's latency, not etcd's load."""
+        """The durations of the latest lease renewals, in seconds.
+
+        The shortest duration is the best estimate of the network latency, because etcd's load affects it
+        least.
+        """
         self._on_new = on_new
         self._on_error = on_error
         self._closed = threading.Event()
@@ -71,7 +75,10 @@ class LeaseKeeper:
 
     @property
     def _period_s(self) -> float:
-        """The time between renewals, which is shorter on a slow network to leave time for a reconnection."""
+        """The seconds between two renewals of the lease.
+
+        On a slow network, renewals come earlier. This leaves time to reconnect before the lease expires.
+        """
         return self._longest_period_s - 2 * min(self._round_trips, default=0.0)
 
     def _run(self) -> None:

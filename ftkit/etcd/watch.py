@@ -1,9 +1,11 @@
 """List a range of keys and then watch it, across outages, compactions and restores of etcd.
 
 After an error, the watch resumes from the last revision that it has seen. It lists the range again if etcd
-has compacted that revision, or if etcd was wiped or restored from a backup (I8). `_is_known` detects the
-latter by comparing the last known change with etcd's data at that revision. The cluster id would not show it,
-because a wiped etcd with the same settings has the same id.
+has compacted that revision, or if etcd was wiped or restored from a backup. The job can thus survive the loss
+of etcd's data (invariant I8).
+
+To detect a wipe or a restore, `_is_known` compares the last known change with etcd's data at that revision.
+Comparing the cluster id would not work, because a wiped etcd with the same settings keeps its id.
 """
 
 from __future__ import annotations
@@ -269,7 +271,7 @@ class Watch:
         raise EtcdUnavailable("etcd closed the watch stream")
 
     def _take(self, response: Any) -> None:
-        """Process one message of the stream."""
+        """Process one message from etcd's watch stream."""
         if response.canceled:
             if response.compact_revision:
                 raise Compacted(f"the history before revision {response.compact_revision} has been compacted")
