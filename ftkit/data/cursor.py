@@ -1,8 +1,9 @@
 """Track the job's position in the stream of samples, and advance it only when a step is committed.
 
-A healing replica receives the position with the rest of the state. The new position depends only on the
-previous position and on which replicas began and committed the step, so all replicas compute the same value.
-This module does not depend on datasets, workers or tensors; the arithmetic is in `ftkit.data.stream`.
+A replica that joins receives the position with the rest of the training state. All replicas compute the same
+new position after a step. It depends only on the previous position, and on which replicas began and committed
+the step. This module does not depend on datasets, workers or tensors; the arithmetic is in
+`ftkit.data.stream`.
 
 A script may leave out a batch on one replica only. The other replicas would then wait for that replica's
 gradient, so the step is aborted and all replicas repeat it. All replicas must also learn which samples are
@@ -130,10 +131,10 @@ class Cursor:
         If the groups ask for different numbers, all groups use the largest number.
         """
         self._least: int | None = None
-        """The fewest samples that a rank may get, unless the rank gets none at all.
+        """The minimum size of a rank's non-empty batch, or None to derive it from the batch size.
 
-        Replica groups with different numbers of ranks must agree on this number. Otherwise it is None, and
-        the minimum follows from the batch size.
+        The value is set only if the replica groups are sharded differently. They may then have different
+        numbers of ranks, and must agree on the minimum.
         """
         self._name = name
         self._begun_by: tuple[str, ...] = ()
@@ -162,7 +163,7 @@ class Cursor:
         that the first batch was dropped.
         """
         self._together = _ANY
-        """How many batches per step the script normally takes without calling `backward()` right away.
+        """How many batches in a normal step are not directly followed by a call of `backward()`.
 
         For example, a script may add the losses of two batches and run one backward pass. The cursor learns
         this number from earlier steps. A step that exceeds it has dropped a batch.
@@ -178,10 +179,10 @@ class Cursor:
 
     @property
     def _at_once(self) -> int:
-        """The most samples that this rank loads as one batch.
+        """The maximum number of samples that this rank loads as one batch.
 
-        With `accumulate` or `global_batch_size`, this is `batch_size`. Otherwise it is the rank's whole share
-        of one `draw`.
+        With `accumulate` or `global_batch_size`, this is `batch_size`. Otherwise the rank loads all of its
+        samples from one call of `draw` together.
         """
         return self.batch_size if self.whole else -(-self.takes // self._ranks)
 
@@ -301,8 +302,9 @@ class Cursor:
     def _skip(self, parts: list[Part]) -> None:
         """Mark samples as never to be trained on, and make all replicas repeat the step without them.
 
-        A replica with one rank skips the micro-batches in `parts`. A group of several ranks skips its whole
-        share of the batches that contain `parts`. If `parts` is empty, the replica's last batch is skipped.
+        `parts` are the micro-batches to skip. If the replica has several ranks, it skips all of its samples
+        in the global batches that contain these micro-batches. If `parts` is empty, the replica's last batch
+        is skipped.
         """
         if parts and self._ranks == 1:
             self._skipped += tuple(span for part in parts for span in part.mine)
@@ -312,7 +314,7 @@ class Cursor:
         self._lose("this replica skips samples")
 
     def _without_pass(self) -> list[Part]:
-        """Return the micro-batches for which the script ran no backward pass before taking the next one."""
+        """Return the micro-batches of this step that were not directly followed by a backward pass."""
         ended = [number for _, number in self._handed] + [self._engine.passes.num_ended]
         return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
 
@@ -329,12 +331,10 @@ class Cursor:
         return len(self._handed) < drawn or self._num_together() > self._together
 
     def _num_together(self) -> int:
-        """Return how many batches of the step were not followed by a backward pass of their own.
+        """Count the batches of this step after which the script did not call `backward()`.
 
-        Two cases have special results, which do not depend on the number of batches:
-
-        - `_ANY`: the step had no backward pass.
-        - `_ALL_AT_ONCE`: the step had several batches, and a single backward pass covered all of them.
+        Two cases return a constant instead of a count. The result is `_ANY` if the step had no backward pass.
+        It is `_ALL_AT_ONCE` if a single backward pass covered all of the step's several batches.
         """
         missing, handed = len(self._without_pass()), len(self._handed)
         if 0 < missing >= handed - 1:

@@ -1,8 +1,8 @@
 """Give a replica its assigned samples under LocalSGD or DiLoCo, and report its progress in each round.
 
 This module is the counterpart of `ftkit.data.cursor`, which serves synchronous training. The rules for
-assigning samples are in `ftkit.data.held`. The training thread draws the samples, and starts to use a round's
-new assignment once that round is merged into the model.
+assigning samples are in `ftkit.data.held`. Each round computes a new assignment. The training thread switches
+to that assignment when it applies the round's result to the model.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ With this reserve, the replica can keep training if a synchronization is late.
 
 
 class Dealt(NamedTuple):
-    """Which samples each replica has after a synchronization, and which data those samples come from."""
+    """The assignment of samples to replicas after a synchronization, with a fingerprint of the dataset."""
 
     deal: Deal
     words: tuple[int, ...]
@@ -87,10 +87,10 @@ class Dealer:
         """
         self._before = 0
         self._marks = [0] * num_fragments
-        """For each part of the model, the value of `num_drawn` when it was last copied for averaging.
+        """For each part of the model, how many samples had been drawn when that part was last averaged.
 
-        Failed synchronizations do not count. The smallest entry tells how many samples have reached every
-        part of the shared model.
+        The count is taken when the part is copied. Failed synchronizations do not count. The smallest entry
+        tells how many samples have reached every part of the shared model.
         """
         # The round in progress.
         self._snapshot = (0, 0)
@@ -197,7 +197,7 @@ class Dealer:
     # -- around a round, on the training thread --------------------------------------------------------
 
     def end_step(self) -> None:
-        """Record that an inner step has used the drawn samples."""
+        """Record that an optimizer step has used the samples that were drawn last."""
         self._step_is_over = True
 
     def mark(self, fragment: int, interval: int) -> None:
@@ -265,11 +265,11 @@ class Dealer:
         return words[0] > 0
 
     def report(self) -> Report:
-        """Return this member's progress on its assigned samples."""
+        """Return how many samples this replica has finished, and how many it wants to have reserved."""
         return self._report
 
     def next(self, reports: Mapping[str, Report]) -> None:
-        """Compute the next assignment from the members' reports."""
+        """Compute the next assignment of samples from the progress reports of all replicas."""
         self.dealt = self.dealt._replace(deal=self.dealt.deal.next(reports, self.dealt.total))
 
     # -- the state that members share --------------------------------------------------------------------

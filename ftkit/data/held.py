@@ -33,7 +33,7 @@ class Report(NamedTuple):
     The number includes the samples that the replica still has.
     """
     batch: int = 1
-    """How many samples the member takes at once."""
+    """How many samples the replica takes for one batch, summed over its ranks."""
 
 
 @dataclass(frozen=True, slots=True)

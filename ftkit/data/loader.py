@@ -107,9 +107,9 @@ class _Iteration(Iterator[Any]):
 class DataLoader:
     """Iterate over this replica's batches, which worker processes can prefetch.
 
-    Each iteration begins a step and yields its batch. Until the step is committed, the same samples are
-    yielded again, split among the current members. The iteration ends when all epochs are committed. A new
-    `iter()` draws again the samples that were drawn but not voted on.
+    Each iteration begins a step and yields its batch. If the step fails, the same samples are yielded again,
+    split among the current replicas. The loop ends when all epochs have been trained on. Calling `iter()` in
+    the middle of a step puts that step's samples back, so they are yielded again.
 
     **Several batches in a step.** With `accumulate` or `global_batch_size`, each iteration yields the
     `MicroBatches` of a whole step. The last step of the data may have fewer batches::
@@ -121,18 +121,19 @@ class DataLoader:
                 (model(batch).mean() * loader.loss_scale).backward()
             optimizer.step()
 
-    A batch without a backward pass counts as left out, unless the script passes it to the model together
-    with the next batch in every step.
+    A batch that gets no backward pass counts as left out (see below). However, a script may pass several
+    batches to the model together if it does so in every step.
 
     With `global_batch_size`, each committed step has exactly that many samples for any number of replicas.
-    Fewer replicas take more batches each, and if a replica dies, the survivors repeat the step with all of
-    its samples. The learning rate therefore keeps its meaning, and the weights equal those of a run without
-    faults, up to rounding.
+    With fewer replicas, each replica takes more batches. If a replica dies, the survivors repeat the step
+    with all of the step's samples. The learning rate therefore needs no adjustment, and the weights equal
+    those of a run without faults, up to rounding.
 
     **Left-out batches.** A script may catch an exception on one replica and continue with the next batch. All
-    members then repeat the step with the same samples. A batch is skipped permanently, and counted in
-    `num_skipped`, if a replica leaves it out three times in a row, if the script calls `skip()`, or if the
-    dataset raises an exception for it. In a replica group, either all ranks or none must leave out a batch.
+    replicas then repeat the step with the same samples. If a replica leaves out a batch three times in a row,
+    the batch is skipped permanently. A batch is also skipped if the script calls `skip()`, or if the dataset
+    raises an exception for it. `num_skipped` counts the skipped samples. If one rank leaves out a batch, all
+    ranks of its replica group must do so.
 
     Args:
         manager: the manager of this replica.
@@ -323,15 +324,15 @@ class DataLoader:
     def skip(self) -> None:
         """Skip the last batch permanently; call this in the script's `except` block.
 
-        Its samples are counted in `num_skipped`, and all replicas repeat the step without them. In local
-        training a left-out batch does not affect the peers, so this method does nothing.
+        Its samples are counted in `num_skipped`, and all replicas repeat the step without them. With LocalSGD
+        or DiLoCo, this method does nothing, because a dropped batch does not affect the other replicas.
         """
         if isinstance(self._cursor, Cursor):
             self._cursor.skip()
 
     @property
     def epoch(self) -> int:
-        """The epoch of the next new sample, counted from 0."""
+        """The epoch that the job has reached in the data, counted from 0. Only committed steps advance it."""
         return self._cursor.place.position // self._stream.length
 
     @property

@@ -184,7 +184,7 @@ class Draw:
     total: int | None = None
     """The length of the stream, or None if it is endless."""
     least: int
-    """The fewest samples that a rank may get, unless the rank gets none. It is equal on all ranks."""
+    """The minimum size of a rank's non-empty batch. All ranks use the same value."""
 
     @classmethod
     def at(
@@ -197,9 +197,10 @@ class Draw:
         least: int | None = None,
         **more: Any,
     ) -> Draw:
-        """Draw the next batch at a position where the stream has not ended.
+        """Create the global batch that starts at the position `place`. At least one sample must be left.
 
-        Without a `size`, each rank takes `batch_size` samples.
+        `size` is the number of samples for all ranks together. By default, each rank takes `batch_size`
+        samples.
         """
         more["size"] = batch_size * shares if size is None else size
         more["least"] = least_of(batch_size) if least is None else least
@@ -226,7 +227,7 @@ class Draw:
         return _share(self.of_replica(replica), self.ranks, rank, self.least)
 
     def of_replica(self, replica: int) -> tuple[Span, ...]:
-        """Return the positions that all ranks of a replica group take together."""
+        """Return the ranges of samples in this global batch that go to the ranks of one replica group."""
         return _share(self.batch, self.shares // self.ranks, replica, self.least)
 
     @property
@@ -251,8 +252,8 @@ class Draw:
     def following(self) -> Draw | None:
         """Return the next global batch, assuming that the step commits and the replicas stay the same.
 
-        Returns None at the end of the stream. If the last batch would have a single sample, the batch before
-        it is made one sample smaller.
+        Returns None at the end of the stream. The second-to-last batch is made one sample smaller if the last
+        batch would otherwise have only one sample.
         """
         if self.after.ended(self.total):
             return None
@@ -288,7 +289,10 @@ class Part:
 
     @property
     def mine(self) -> tuple[Span, ...]:
-        """The positions of this part; empty when a rank has fewer samples than there are parts."""
+        """The ranges of samples in this micro-batch.
+
+        The result is empty if the rank has too few samples to fill all of its micro-batches.
+        """
         return _share(self.draw.mine, self.draw.num_parts, self.number, self.draw.least)
 
     @property
@@ -311,7 +315,7 @@ class Part:
 
     @property
     def is_last(self) -> bool:
-        """Whether this is the last part of its global batch."""
+        """Whether this is the rank's last micro-batch of the global batch."""
         return self.number == self.draw.num_parts - 1
 
     def following(self) -> Part | None:
