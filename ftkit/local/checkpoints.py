@@ -5,8 +5,8 @@ checkpoint stores the state of only one replica, and all replicas resume with th
 a running job gets its state from one peer in the same way.
 
 Checkpoints are read and written by the background thread that synchronizes the replicas (the round thread).
-However, the script's callbacks must run on the training thread (L6). This module passes the state between the
-two threads.
+However, the script's callbacks must run on the training thread (invariant L6). This module passes the state
+between the two threads.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ftkit.runtime.state import map_tensors
 logger = logging.getLogger(__name__)
 
 WAIT_S = 10.0
-"""How long a checkpoint waits for the training thread to end its inner step."""
+"""How many seconds a checkpoint waits for the training thread to finish its current optimizer step."""
 
 
 class InnerState:

@@ -1,9 +1,9 @@
 """DiLoCo: train independently for many inner steps, then average the replicas' parameter updates.
 
-A round is one such synchronization, and a fragment is the part of the model that a round averages. Hooks on
-the inner optimizer's step run on the training thread: they count steps, let a round take a snapshot of the
-model, and merge the round's result into the model. All communication between replicas runs on a background
-thread (`ftkit.local.round_thread`).
+A round is one such synchronization, and a fragment is the part of the model that a round averages. The
+training thread does its part in hooks on the inner optimizer's `step()`. The hooks count the steps, and let
+each round take a snapshot of the model. They also merge the round's result into the model. All communication
+between replicas runs on a background thread (`ftkit.local.round_thread`).
 """
 
 from __future__ import annotations
@@ -146,8 +146,8 @@ class DiLoCo:
         self._sent = [0] * len(fragments)
         """For each part of the model, how much of this replica's training has already been averaged.
 
-        Each entry is an earlier value of `_done`. The training done since then is this replica's weight in
-        the next average.
+        Each entry is an earlier value of `_done`, in samples or steps. This replica's weight in the next
+        average is `_done` minus the entry.
         """
         self._taken = 0
         """The value of `_done` when the model's weights were last copied for averaging.
@@ -262,9 +262,10 @@ class DiLoCo:
 
     @property
     def _due(self) -> int:
-        """How many optimizer steps after the last synchronization the next one starts.
+        """The number of optimizer steps between the last synchronization and the start of the next one.
 
-        It starts `fragment_sync_delay` steps early, so that communication overlaps with training.
+        A synchronization starts `fragment_sync_delay` steps early, so that communication overlaps with
+        training.
         """
         return self._interval - (self._schedule.delay or 0)
 

@@ -89,8 +89,8 @@ class Fragment:
 def _current(slot: tuple[nn.Module, str, torch.Size], first: torch.Tensor) -> torch.Tensor:
     """Return the tensor to average for a buffer, which is normally the module's current buffer.
 
-    A buffer whose shape has changed cannot be averaged. The original tensor `first` is returned in its place,
-    or zeros if `first` was resized too.
+    A buffer whose shape has changed cannot be averaged, so the original tensor `first` is returned instead.
+    If `first` was resized too, the result is a tensor of zeros.
     """
     module, name, shape = slot
     for buffer in (getattr(module, name, None), first):
@@ -117,11 +117,14 @@ def cut(sizes: Sequence[int], num: int) -> list[list[int]]:
 def fragments_of(
     model: nn.Module | Sequence[nn.Module], trained: Iterable[torch.Tensor], num_fragments: int = 1
 ) -> list[Fragment]:
-    """Split a model into fragments: one per module of a list, or `num_fragments` of similar size.
+    """Split a model into the parts (fragments) that are averaged separately.
 
-    `trained` are the parameters of the inner optimizers; other, frozen parameters are not averaged.
-    Floating-point buffers belong to the first fragment, except for buffers that cannot be averaged, such as
-    attention masks.
+    If `model` is a list, each module becomes one fragment. Otherwise the model is split into `num_fragments`
+    parts of similar size.
+
+    Only the parameters in `trained`, which belong to the inner optimizers, are averaged. Floating-point
+    buffers go into the first fragment. Buffers that cannot be averaged, such as attention masks, are left
+    out.
     """
     modules = [model] if isinstance(model, nn.Module) else list(model)
     if len(modules) > 1 and num_fragments > 1:

@@ -5,7 +5,7 @@ reports its progress as events, which the training thread processes at the end o
 
 All ranks of a replica group must change their model shards at the end of the same inner step. For each event,
 the group's round threads therefore agree on a step in the near future at which the event takes effect. A rank
-that is blocked waiting for an event processes it immediately, which is safe because all ranks block at the
+that is already waiting for an event processes it immediately. This is safe, because all ranks wait at the
 same points.
 """
 
@@ -95,8 +95,8 @@ class Handover(Generic[Place]):
         self.ahead = 0
         """How many optimizer steps the fastest replica had taken since the last synchronization.
 
-        The replicas exchange this number when a quorum forms. A new replica starts its own count there, so
-        that it reaches the next synchronization with the others.
+        The replicas exchange this number when a quorum forms. A new replica starts counting its steps from
+        this number, so that it reaches the next synchronization together with the others.
         """
         self.wanted = 0
         """How many synchronizations must run now, ahead of the schedule.
@@ -196,7 +196,11 @@ class Handover(Generic[Place]):
         self._ask(Request(snapshot=False))
 
     def offer(self, *, held: bool = False, firmly: bool = False) -> None:
-        """Let the next round take its snapshot of the model now. See `Request` for the arguments."""
+        """Ask the background thread to copy the model's weights now, so that they can be averaged.
+
+        With `held`, training pauses until this attempt succeeds or fails. With `firmly`, training also stays
+        paused during retries.
+        """
         self.failed = self.failed and self.under_way
         self.state = State.COPYING
         self._ask(Request(True, held, firmly))
@@ -247,7 +251,7 @@ class Handover(Generic[Place]):
         self.state = State.GATHERED
 
     def copied(self) -> None:
-        """Record that the snapshot has been copied."""
+        """Record that the background thread has finished copying the model's weights."""
         self.state = State.REDUCING
 
     def committed(self, place: Place) -> None:

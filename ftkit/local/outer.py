@@ -95,7 +95,7 @@ class GlobalParameters:
             zeros(size if any(_numbers(t).dtype.itemsize < 4 for t in f.tensors) else 0)
             for f, size in zip(fragments, sizes, strict=True)
         ]
-        """What was lost to rounding when float32 results were written into a model such as a bfloat16 one.
+        """The rounding error from writing float32 results into a low-precision model, such as bfloat16.
 
         The next synchronization adds this error back, so that small updates do not vanish. The tensor is
         empty for a part of the model that is all float32.
@@ -109,9 +109,10 @@ class GlobalParameters:
         `merge` computes `weights * _keep + _own`. With 0, the weights are overwritten.
         """
         self._named: OrderedDict[str, torch.Tensor] = OrderedDict()
-        """The model's state dict with the global values, and with the tensors that are never averaged.
+        """The model's state dict, with the global parameters in place of the trained weights.
 
-        The latter are frozen parameters and buffers such as masks.
+        It also holds the tensors that are never averaged, which are frozen parameters and buffers such as
+        masks.
         """
         self._unnamed: list[torch.Tensor] = []
         """The remaining tensors of the model, such as buffers that are not persistent."""
@@ -133,7 +134,10 @@ class GlobalParameters:
         return [view for _, view in self._pairs(fragment, self.values[fragment], buffers=False)]
 
     def shards(self, fragment: int, flat: torch.Tensor, *, buffers: bool = False) -> list[torch.Tensor]:
-        """Split a flat tensor into one view per tensor of a fragment, each with that tensor's sharding."""
+        """Split a flat tensor into views that match the tensors of one part of the model.
+
+        Each view has the shape and the sharding of the corresponding tensor.
+        """
         views = []
         pairs = self._pairs(fragment, flat, buffers=buffers)
         for tensor, (_, view) in zip(self.fragments[fragment].tensors, pairs, strict=False):
@@ -275,10 +279,10 @@ class GlobalParameters:
 
     @torch.no_grad()
     def contribute(self, fragment: int, share: float) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return this replica's pseudo-gradient twice: multiplied by `share`, and unscaled.
+        """Return two tensors: this replica's pseudo-gradient times the weight `share`, and the unscaled one.
 
-        The caller all-reduces the first tensor in place. The caller may send only an approximation, as with
-        quantization. The caller must then overwrite the second tensor with the values that were really sent.
+        The caller all-reduces the first tensor in place. If the caller quantizes what it sends, it must
+        overwrite the second tensor with the values that it really sent.
         """
         size = self.values[fragment].numel()
         mean, own = self._mean[:size], self._own[:size]
@@ -292,10 +296,9 @@ class GlobalParameters:
     def step(self, fragment: int, contributors: int, *, sent: bool = True, unchanged: bool = False) -> None:
         """Update the global parameters from the all-reduced sum, and prepare the merge into the model.
 
-        The sum is divided by `contributors`. `sent` means that this replica contributed to the sum.
-        `unchanged` means that this replica's parameters have not changed since the snapshot and that the sum
-        contains its whole update. In that case the merge makes the model bitwise equal to the global
-        parameters.
+        The sum is divided by `contributors`. `sent` means that this replica contributed to the sum. Pass
+        `unchanged=True` if the sum contains this replica's whole update and the replica has not trained since
+        the snapshot. In that case the merge makes the model bitwise equal to the global parameters.
         """
         values = self.values[fragment]
         own, mean = self._own[: values.numel()], self._mean[: values.numel()]
@@ -384,7 +387,10 @@ class GlobalParameters:
 
 
 def _copy_all(targets: Sequence[torch.Tensor], given: Sequence[torch.Tensor], what: str) -> None:
-    """Copy tensors into `targets`, except for those that were received in place."""
+    """Copy the tensors in `given` into `targets`.
+
+    A tensor that was received directly into its target needs no copy.
+    """
     if [tensor.shape for tensor in targets] != [tensor.shape for tensor in given]:
         raise FtkitError(f"the received {what} of local training do not match this replica's model")
     for mine, other in zip(targets, given, strict=True):

@@ -26,8 +26,8 @@ logger = logging.getLogger(__name__)
 PARTING_S = 10.0
 """How many seconds a leaving replica searches for peers that can receive its last updates.
 
-The limit applies only to the search. The leaving replica and the peers that it found must then finish their
-current inner steps. That wait has no time limit.
+After the search, the leaving replica and those peers finish their current optimizer steps. The limit does not
+apply to these steps.
 """
 
 Place = TypeVar("Place")

@@ -149,8 +149,8 @@ class FragmentRound:
     def ahead(self) -> int:
         """Return how many optimizer steps this replica has taken since the last synchronization.
 
-        The training thread resets its counter only when it applies a scheduled synchronization to the model.
-        Until then the counter is stale, so the result is 0.
+        The result is 0 if a scheduled synchronization has finished but is not applied to the model yet. The
+        training thread resets its step counter only when it applies the result.
         """
         return 0 if self.scheduled and self.merged < self.number else self.since
 
@@ -257,9 +257,10 @@ class FragmentRound:
     # -- the state that members share ------------------------------------------------------------------
 
     def save(self) -> object:
-        """Lock the state and return it without copying, so that it can be sent or received in place.
+        """Lock and return the global parameters and the related state, for a transfer between replicas.
 
-        The state stays locked until `joined` is called.
+        The tensors are not copied, so they can be sent or overwritten in place. They stay locked until
+        `joined` is called.
         """
         if not self._open:
             self._lock.acquire()
@@ -299,6 +300,6 @@ class FragmentRound:
 
     @contextmanager
     def still(self) -> Iterator[dict[str, Any]]:
-        """Lock the state against changes, and yield it to the training thread."""
+        """Yield the global parameters and the related state, under a lock that prevents changes to them."""
         with self._lock, torch.no_grad():
             yield self._state(self._global.state_dict())
