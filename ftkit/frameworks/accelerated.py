@@ -27,10 +27,10 @@ from ftkit.frameworks.streamed import Split, iterate, iterate_whole
 
 
 def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | None]:
-    """Return the loader that Accelerate would prepare for `world_size` ranks, and a split function.
+    """Prepare a loader as Accelerate would for `world_size` ranks, and return `(loader, split)`.
 
-    The function divides the batches among the ranks if the loader can only be read in order. Otherwise None
-    takes the place of the function.
+    `split` is a function that divides the batches among the ranks. It is needed only for a loader that must
+    be read in order, and is None otherwise.
     """
     if not isinstance(config, DataLoaderConfiguration):
         config = DataLoaderConfiguration()

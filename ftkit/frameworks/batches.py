@@ -164,10 +164,10 @@ class Batches(LoaderProxy):
         else:
             self._source = StreamedSource(loader, split, planned if split else 1)
         self._is_planned = self._source.is_shared and self._source.world_size == planned
-        """Whether the loader divides its data among the number of processes that the job is planned for.
+        """Whether the loader is sharded for the job's planned world size.
 
-        That number may change when this replica joins the job. If this flag is True, the loader follows the
-        change.
+        The planned world size may change when this replica joins the job. If this flag is True, the loader
+        then uses the new value.
         """
 
     def replace(self, loader: Any) -> None:
@@ -276,10 +276,11 @@ class Batches(LoaderProxy):
             self._move_to(_Place(self._first_epoch))
 
     def _takes(self) -> dict[str, int]:
-        """Return how many batches each replica takes at a time: one for each of the replica's ranks.
+        """Return a dict from replica id to the number of batches that the replica takes at a time.
 
-        The result covers all replicas that began the step, including those that have since failed. The
-        surviving replicas notice a failure at different times, and would otherwise get different results.
+        A replica takes one batch for each of its ranks. The dict includes replicas that have died since the
+        step began. The survivors notice a death at different times, so leaving those replicas out would give
+        them different results.
         """
         own = self._manager.settings.group_world_size
         return {member: self._ranks.get(member, own) for member in self._engine.step_members()}
@@ -357,7 +358,7 @@ class Batches(LoaderProxy):
         return batch
 
     def _bind(self, *, weighted: bool) -> None:
-        """Make the current step fail if a replica dies.
+        """Make sure that the current step is repeated if a replica dies during the step.
 
         This is used when no later step could train on the dead replica's batch, for example at the end of an
         epoch.
@@ -412,10 +413,10 @@ class Batches(LoaderProxy):
         self._place, self._after, self._assigned = place, None, []
 
     def _agree(self) -> None:
-        """Agree on how to read the data with the other members of a new quorum.
+        """Agree with the other replicas on how to read the data, after replicas have joined or left.
 
-        The members agree on each replica's number of ranks, on the world size and on the epoch. They also
-        decide whether to skip the batches of a step that keeps failing.
+        The replicas agree on the world size, the epoch, and how many ranks each replica has. They also decide
+        whether to skip the batches of a step that keeps failing.
         """
         highest, own = self._engine.highest, self._manager.settings.group_world_size
         self._ranks = {}
@@ -517,5 +518,8 @@ def real_loader(batches: Batches) -> Any:
 
 
 def deal(manager: Manager, loader: Any, follow: Follow, **options: Any) -> Batches:
-    """Create a `Batches` object, which yields this rank's batches of `loader`. See it for the options."""
+    """Create a `Batches` object, which yields this rank's batches of `loader`.
+
+    The docstring of `Batches` lists the options.
+    """
     return Batches(manager, loader, follow, **options)

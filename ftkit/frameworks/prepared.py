@@ -66,10 +66,10 @@ def place_of(manager: Manager) -> tuple[int, int]:
 
 
 def place_to_save(manager: Manager) -> int:
-    """Return this process's rank for the purpose of saving; rank 0 writes the checkpoint.
+    """Return the rank that decides whether this process writes a checkpoint. Rank 0 writes it.
 
-    If a replica was lost since the last step, it may have been rank 0, so every survivor writes the
-    checkpoint.
+    After a replica has died, every surviving replica counts as the first one and writes the checkpoint. The
+    dead replica may have held rank 0.
     """
     return place_of(manager)[0] if manager.errored() is None else manager.settings.group_rank
 
@@ -111,9 +111,15 @@ class Prepared:
         """
         self._epoch = 0
         self._limit = 0
-        """The argument of the script's latest call of `epochs`, or 0 before the first call has joined."""
+        """The number of epochs that the script last passed to `epochs()`.
+
+        It is 0 until the first such call has joined the job.
+        """
         self._finished = 0
-        """The `_limit` of a script that has finished and written the state that was loaded, or 0."""
+        """The number of epochs of the finished run whose state was loaded.
+
+        It is 0 if the loaded state does not come from a finished run.
+        """
         self._places: list[Any] = []
         """The data positions from a loaded checkpoint, one for each loader.
 

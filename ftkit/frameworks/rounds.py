@@ -1,8 +1,9 @@
-"""Undo all optimizer updates of a batch if one fails, for scripts with several optimizers, as in a GAN.
+"""Undo all optimizer updates of a batch if one of the updates fails.
 
-Each update has its own commit vote, but a replica can join only at the start of a loop iteration. If the
-second update fails, the whole batch must therefore be repeated, from a copy of the state before the first
-update.
+This matters for scripts with several optimizers, such as a GAN. The replicas vote on each update separately,
+so the first update may succeed and the second may fail. A replica can join only at the start of a loop
+iteration, so the whole batch must be repeated. This module keeps a copy of the state from before the first
+update for that purpose.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Round:
 
     @property
     def can_undo(self) -> bool:
-        """Whether there is a copy of the state."""
+        """Whether a backup of the training state exists, so that this batch's updates can be undone."""
         return bool(self._before)
 
     @property
@@ -69,9 +70,9 @@ class Round:
             self._before = [(load, copy.deepcopy(save())) for load, save in map(part_of, self._parts())]
 
     def undo(self) -> None:
-        """Restore the snapshot.
+        """Restore the training state from the backup that was made before this batch's first update.
 
-        Every replica that has seen the same results of the commit votes does the same with its own snapshot.
+        All replicas that saw the same updates succeed and fail do this, each from its own backup.
         """
         for load, state in self._before:
             load(copy.deepcopy(state))  # an optimizer keeps the tensors that it is given

@@ -1,7 +1,7 @@
 """Read the epochs of a loader whose batches can only be read in order, such as that of an IterableDataset.
 
-Batches are kept from the committed position on, so that a failed step can be repeated. One batch is read
-ahead, so that the last batch of an epoch is known to be the last.
+A batch stays in memory until its step is committed, so that a failed step can be repeated. One batch is read
+ahead to find out whether the current batch is the last of the epoch.
 """
 
 from __future__ import annotations
