@@ -102,11 +102,11 @@ def _summary(owner: Any) -> dict[str, Any]:
 
 
 def _changes(owner: Any, before: Mapping[str, Any], *, is_layer: bool) -> dict[str, Any]:
-    """Return an object's changed scalar and tuple attributes, or `{}` if they are unsafe to send.
+    """Return the scalar and tuple attributes that have changed on an object, to send to a joining replica.
 
-    A scalar may describe another changed attribute that cannot be sent. For example, a layer may build a
-    cache on demand and store the cache's length. A replica that received only the length would never build
-    the cache.
+    The result is `{}` if the scalars may depend on another changed attribute that cannot be sent. For
+    example, a layer may build a cache on demand and store the cache's length. A replica that received only
+    the length would never build the cache.
     """
     changed = {key: value for key, value in _summary(owner).items() if before.get(key, _MISSING) != value}
     for key, value in changed.items():

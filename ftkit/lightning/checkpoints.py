@@ -1,4 +1,7 @@
-"""Write Lightning checkpoints so that the death of the writer loses neither the old file nor the new one."""
+"""Write Lightning checkpoints safely, even if the replica that writes them dies.
+
+Such a death loses neither the previous checkpoint nor the new one.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +65,8 @@ def _save_atomically(
 def is_confirmed(manager: Manager, *, wrote: bool) -> bool:
     """Wait for the replica that writes a checkpoint, and return whether it finished.
 
-    All replicas call this after a save, where DDP has a barrier. Inside a step nothing is checked, because
-    a replica that has just joined may not take part in the save.
+    All replicas call this after a save, in place of DDP's barrier. During a training step, the function
+    returns True without waiting. A replica that has just joined might not take part in such a save.
     """
     engine = engine_of(manager)
     if engine.closed or engine.step.started or not manager.quorum_id:

@@ -133,7 +133,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     @property
     def num_nodes(self) -> int:
-        """The value that was passed to Fabric."""
+        """The `num_nodes` argument that the script has passed to Fabric."""
         return self._num_nodes
 
     @property
@@ -383,7 +383,7 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         self._parts: dict[int, tuple[Callable[[], torch.Tensor | None], torch.Tensor]] = {}
-        """Finds the sharded parameter that has replaced an original parameter.
+        """A map from each original parameter to the sharded parameter that has replaced it.
 
         The key is `id(original)`. The value is a weak reference to the original, and the sharded parameter.
         The reference is needed because Python can reuse an id.

@@ -1,7 +1,8 @@
-"""Skip a fit that the peers have finished, when a restarted replica runs its script from the beginning.
+"""Let a restarted replica skip the calls of `Trainer.fit` that its peers have already finished.
 
-Peers that are in a later fit publish the results that a script reads after a fit: the metrics, the path of
-the best checkpoint and the number of steps.
+A restarted replica runs its script from the beginning, and the script may read the results of each fit. The
+peers therefore publish the results of their finished fits: the metrics, the path of the best checkpoint and
+the number of steps.
 """
 
 from __future__ import annotations

@@ -19,10 +19,10 @@ def tell_rank(rank: int) -> None:
 
 
 def begin_versions(loggers: Iterable[Any]) -> None:
-    """Make loggers that have not written yet choose the next free version when they first write.
+    """Make each logger that has not written yet choose its version number again, at its first write.
 
-    Each logger chose a version when its replica started, and the previous writer may have chosen the same
-    one. Lightning's CSVLogger would delete the files that it finds there.
+    Each logger chose a version (such as `version_3`) when its replica started. The replica that wrote the
+    logs before may have used the same version. Lightning's CSVLogger would then delete that replica's files.
     """
     for logger in loggers:
         known = vars(logger)
@@ -33,8 +33,8 @@ def begin_versions(loggers: Iterable[Any]) -> None:
 def one_at_a_time(trainer: Any, job: str, prepare_data: Callable[[], None]) -> None:
     """Run the `prepare_data` hooks while no other replica of the job on this host runs them.
 
-    DDP runs them on one process and lets the others wait. A replica cannot rely on another one having done
-    so, since it may start alone at any time.
+    DDP runs these hooks on one process and lets the others wait. Here every replica runs them, because a
+    replica may start on its own at any time.
     """
     owners = (trainer.lightning_module, trainer.datamodule)
     hooks = [type(owner).prepare_data for owner in owners if hasattr(type(owner), "prepare_data")]

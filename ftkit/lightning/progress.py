@@ -1,7 +1,7 @@
 """Read and set the progress counters of Lightning's fit loop.
 
-Replicas exchange their state only between steps. Before a step is repeated, its batches are subtracted from
-the counters, so a replica that joins at that moment receives the position before the step.
+Replicas exchange their state only between steps. Before a failed step is repeated, its batches are subtracted
+from the counters. A replica that joins at that moment therefore starts at the beginning of the failed step.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def count_batches(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
 
 
 def count_updates(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
-    """Add to the numbers of optimizer steps that have begun and ended."""
+    """Add `begun` and `ended` to Lightning's counters of started and completed optimizer steps."""
     loop = trainer.fit_loop.epoch_loop
     if trainer.lightning_module.automatic_optimization:
         progress = loop.automatic_optimization.optim_progress.optimizer.step

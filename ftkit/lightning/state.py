@@ -20,9 +20,9 @@ from ftkit.runtime.state import can_be_sent
 logger = logging.getLogger(__name__)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
-"""The standard keys of a Lightning checkpoint, whose values a joining replica receives separately.
+"""The standard keys of a Lightning checkpoint, as opposed to the keys that checkpoint hooks add.
 
-These keys are left out when the entries that checkpoint hooks have added are sent.
+A joining replica receives their values separately, so they are not sent again with the hooks' entries.
 """
 
 _UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
@@ -50,7 +50,7 @@ def save_place(trainer: Any) -> dict[str, Any]:
 
 
 def load_place(trainer: Any, state: Mapping[str, Any]) -> None:
-    """Apply what `save_place` returned on a peer."""
+    """Load the loop counters, callback states and logged metrics that a peer's `save_place` returned."""
     for callback in trainer.callbacks:
         saved = progress.unpack_scores(state["callbacks"].get(callback.state_key))
         if saved and "dirpath" in saved:
@@ -145,7 +145,10 @@ class SharedState:
             loop._restart_stage = "restarted_mid_epoch"  # Lightning then skips the epoch's start hooks
 
     def leave_loop(self) -> None:
-        """Record that Lightning's epoch loop has ended. The final checkpoint is not within an epoch."""
+        """Record that Lightning's epoch loop has ended.
+
+        The final checkpoint then does not count as a checkpoint from the middle of an epoch.
+        """
         self._received, self._in_loop = None, False
 
     def follow(self) -> None:
@@ -225,11 +228,11 @@ class SharedState:
 
 @contextmanager
 def _fixed_structure(trainer: Any) -> Iterator[None]:
-    """Discard the submodules, parameters, buffers and parameter groups that hooks add within the context.
+    """Discard any submodule, parameter, buffer or parameter group that a hook adds inside the `with` block.
 
-    Healing has already restored the peers' model structure, so the hooks must not change it again. The
-    changes to the model are kept only if a hook has also built a new optimizer, which holds the new
-    parameters.
+    This replica has received the model's structure from its peers, where the hooks have already run. There is
+    one exception. If a hook also builds a new optimizer, the changes to the model are kept, because that
+    optimizer holds the new parameters.
     """
     optimizers = list(trainer.optimizers)
     tables = [(m._modules, m._parameters, m._buffers) for m in trainer.lightning_module.modules()]

@@ -1,7 +1,7 @@
 """Vote on each optimizer step of the Trainer, and repeat a step that the replicas do not commit.
 
-Lightning counts every batch as done. A failed step is therefore repeated inside Lightning's own call, with
-batches that are drawn again, so that its loops and callbacks see committed steps only.
+Lightning counts every batch as done. ftkit therefore draws the batches again and repeats a failed step before
+it returns control to Lightning. Lightning's loops and callbacks see only committed steps.
 """
 
 from __future__ import annotations

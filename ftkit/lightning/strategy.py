@@ -59,7 +59,7 @@ class ReplicaStrategy(Steps, Collectives):
         self._layer_sync: Any = None
         self._device_index = 0
         self._splits_data: bool | None = None
-        """The Trainer's `use_distributed_sampler`."""
+        """The value of the Trainer's `use_distributed_sampler` argument."""
         self.manager: Manager | None = None
         self._num_fits = 0
         self.joined = False
@@ -173,7 +173,7 @@ class ReplicaStrategy(Steps, Collectives):
             data.prepare_data = partial(one_at_a_time, trainer, manager.settings.job, data.prepare_data)
 
     def _log_metrics(self, log: Callable[..., None], metrics: Any, *args: Any, **kwargs: Any) -> None:
-        """Add the job's size and goodput to the metrics of a training step, which go to the loggers."""
+        """Add the number of replicas and the goodput to the metrics that are logged for a training step."""
         trainer, ours = self._trainer, dict[str, float]()
         is_of_step = trainer.training and trainer._logger_connector._first_loop_iter is not None
         if self.manager is not None and self.joined and is_of_step:
