@@ -119,7 +119,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().check_committed()
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Record that the committed update has been applied."""
+        """Tell the manager that the optimizer has updated the weights for the current step."""
         self._running().finish_step()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

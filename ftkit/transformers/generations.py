@@ -25,7 +25,7 @@ from ftkit.frameworks import numbers
 from ftkit.manager import Manager, engine_of
 
 _NOTHING = b"null"
-"""Sent in place of completions that cannot be encoded."""
+"""The bytes that a replica sends in place of generated completions that cannot be encoded."""
 
 
 def generates(trainer: Any) -> bool:

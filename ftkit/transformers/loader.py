@@ -75,8 +75,8 @@ class EpochLoader(LoaderProxy):
 
         With newer versions of transformers, the number is rounded up to a multiple of
         `gradient_accumulation_steps`. Without rounding, the Trainer would use fewer batches in the last step
-        of its epoch loop. That would be wrong on a replica that joined in mid-epoch, whose loop does not end
-        at the same step as the job's epoch.
+        of its epoch loop. On a replica that joined in mid-epoch, that step is not the last step of the job's
+        epoch, so the step would be too short.
         """
         if self._num_batches is None:
             raise TypeError("the dataset has no length")

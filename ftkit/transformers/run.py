@@ -58,7 +58,7 @@ class Run:
         self._resumes_data = not trainer.args.ignore_data_skip
         self._has_loader = self._has_begun = self._has_warned = False
         self._was_complete: bool | None = None
-        """Whether the state that this replica started from needs no further step. None before joining."""
+        """Whether training was already complete when this replica joined the job, or None before that."""
         self._epoch: int | None = None
         """The epoch of the Trainer's loop, or None before the first step of that loop."""
         self._repeated_inputs: Any = None
@@ -92,7 +92,7 @@ class Run:
             _TRAINER_LOG.removeFilter(self._is_relevant)
 
     def _is_relevant(self, record: logging.LogRecord) -> bool:
-        """Return False for the Trainer's warning about an empty dataset, if no step was left to run."""
+        """Filter out the Trainer's warning about an empty dataset if training is already complete."""
         return not (self._was_complete and "not to be a single sample" in str(record.msg))
 
     def get_train_dataloader(self, method: Method) -> Any:
@@ -220,7 +220,7 @@ class Run:
             )
 
     def finish_step(self) -> None:
-        """Record that the committed update has been applied."""
+        """Tell the manager that the optimizer has updated the weights for the current step."""
         self._manager.finish_step()
 
     def end_step(self, control: Any) -> None:

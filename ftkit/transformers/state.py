@@ -137,14 +137,14 @@ class TrainerParts:
     # -- repeating a step --------------------------------------------------------------------------------
 
     def remember(self) -> None:
-        """Record the counters before a step changes them."""
+        """Save the Trainer's counters and running loss before a step, so that a failed step can be undone."""
         trainer = self._trainer
         self._before_step, self._scores_before_step = self._numbers(), self._scores()
         self._tokens_before_step = trainer.state.num_input_tokens_seen
         self._loss_before_step = trainer._tr_loss.clone() if hasattr(trainer, "_tr_loss") else None
 
     def roll_back(self) -> None:
-        """Undo what a failed step has done to the counters."""
+        """Restore the Trainer's counters and running loss to their values from before the failed step."""
         for name, number in self._before_step.items():
             self._assign(name, number)
         self._load_scores(self._scores_before_step)
