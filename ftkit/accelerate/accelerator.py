@@ -258,7 +258,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
             return self._processes.pad_across_processes(tensor, dim, pad_index, pad_first)
 
     def check_trigger(self) -> bool:
-        """Return whether any replica has called `set_trigger`, also in evaluation."""
+        """Return whether any replica has called `set_trigger`.
+
+        The check covers all replicas, even during evaluation.
+        """
         flag: Any = self.__dict__.get("flag_tensor")
         self.flag_tensor = None
         return bool(self._processes.reduce(torch.tensor(0 if flag is None else int(flag))))
