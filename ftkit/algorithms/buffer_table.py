@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_statistics, versions
-from ftkit.runtime.digest import KnownSum, checksum
+from ftkit.runtime.digest import KnownSum, checksums
 
 _SMALL_BYTES = 4096
 """The number of bytes at the start of each CPU buffer that are checked for changes in every step.
@@ -49,17 +49,18 @@ class Mark(NamedTuple):
     stamp: tuple[object, ...]
     checksum: int
 
-    @classmethod
-    def of(cls, tensor: torch.Tensor, known: KnownSum) -> Mark:
-        """Return the fingerprint of a buffer. This reads the whole buffer unless its sum is `known`."""
-        return cls(tensor, tensor.shape, _stamp(tensor), checksum([tensor], known))
-
     def matches(self, tensor: torch.Tensor) -> bool:
         """Return True if `tensor` appears not to have changed since this fingerprint was taken.
 
         This is a quick check that skips the checksum. It can therefore miss a change in a large buffer.
         """
         return tensor is self.tensor and _stamp(tensor) == self.stamp
+
+
+def marks_of(tensors: Sequence[torch.Tensor], known: KnownSum) -> list[Mark]:
+    """Return the fingerprints of buffers. This reads each whole buffer unless its sum is `known`."""
+    found = zip(tensors, checksums(tensors, known), strict=True)
+    return [Mark(tensor, tensor.shape, _stamp(tensor), checksum) for tensor, checksum in found]
 
 
 class BufferTable:

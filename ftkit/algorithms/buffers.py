@@ -24,7 +24,8 @@ import torch
 import xxhash
 from torch import nn
 
-from ftkit.algorithms.buffer_table import Backup, BufferTable, ExtraStates, Mark, Slot, overwrite
+from ftkit.algorithms.buffer_table import Backup, BufferTable, ExtraStates, Mark, Slot, marks_of, overwrite
+from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
 from ftkit.manager import Manager, engine_of
@@ -108,11 +109,13 @@ class Buffers:
         self._step = 0
         """The training step that this object last worked on.
 
-        `_before`, `_backup` and `_is_requested` are valid only for that step. They are reset when a new step
+        `_before`, `_backup` and `_flags` are valid only for that step. They are reset when a new step
         begins.
         """
         self._backup: Backup | None = None
-        self._is_requested = self._has_guessed = False
+        self._flags: list[Flag] = []
+        """For each backward pass of the step, whether some replica has requested a review."""
+        self._has_guessed = False
         self._failed_guesses = 0
         self.is_due = True
         """Whether the next training forward pass is preceded by a broadcast."""
@@ -191,13 +194,13 @@ class Buffers:
             return True
         return not all(name in slots and _layout(slots[name]) == layout for name, layout in changing.items())
 
-    def request_review(self) -> None:
-        """Remember to compare buffers with the other replicas at the end of this step.
+    def note_flag(self, is_flagged: Flag) -> None:
+        """Keep the flag of a gradient all-reduce, which shows whether a replica wants to compare buffers.
 
-        This is called when the gradient all-reduce shows that some replica has asked for a comparison.
+        The flag is read at the end of the step, so that the backward pass does not wait for a GPU to copy it.
         """
         self._enter_step()
-        self._is_requested = True
+        self._flags.append(is_flagged)
 
     def before_vote(self) -> None:
         """Copy the first replica's buffers to all other replicas, before the step's commit vote."""
@@ -212,7 +215,8 @@ class Buffers:
         if not known.is_active and not self._guess():  # a module has registered its first buffer
             return
         is_periodic = known.age < FIRST_STEPS or known.age % REVIEW_EVERY == 0
-        if is_periodic or self._is_requested or (not self.broadcasts and self.wants_review()):
+        is_requested = any(is_flagged() for is_flagged in reversed(self._flags))
+        if is_periodic or is_requested or (not self.broadcasts and self.wants_review()):
             self._review(forgets=is_periodic)
         elif self._communicates() and not self.uses_bucket_flag:
             self._broadcast()
@@ -267,7 +271,7 @@ class Buffers:
     def _enter_step(self) -> None:
         if self._step != self._engine.passes.step:
             self._step, self._before, self._backup = self._engine.passes.step, self._known, None
-            self._is_requested = self._has_guessed = False
+            self._flags, self._has_guessed = [], False
 
     def _communicates(self) -> bool:
         return self.broadcasts and len(self._engine.step_members()) > 1 and not self._engine.cuts_differ()
@@ -304,10 +308,11 @@ class Buffers:
         )
 
     def _mark(self, tensor: torch.Tensor) -> Mark:
-        return Mark.of(tensor, self._engine.state.checksums.total)
+        return marks_of([tensor], self._engine.state.checksums.total)[0]
 
     def _marks(self, slots: Mapping[str, Slot]) -> dict[str, Mark]:
-        return {name: self._mark(slot.tensor) for name, slot in slots.items()}
+        marks = marks_of([slot.tensor for slot in slots.values()], self._engine.state.checksums.total)
+        return dict(zip(slots, marks, strict=True))
 
     def _make_backup(self) -> Backup:
         slots, known = self._table.slots(), self._known
@@ -346,7 +351,7 @@ class Buffers:
             text = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
             logger.warning(text, ", ".join(sorted(mismatched)))
         changing = {name: _layout(slots[name]) for name in names}
-        self._known, self._is_requested = _Knowledge(True, known.age, changing, marks), False
+        self._known, self._flags = _Knowledge(True, known.age, changing, marks), []
         if changing and self._communicates():
             self._send()
 

@@ -23,7 +23,7 @@ from torch import nn
 
 from ftkit.algorithms.torch_inside import versions
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.digest import checksum
+from ftkit.runtime.digest import checksums
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class ForwardWrites:
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
         if summed:
-            self._checksums = {p: self._checksum(p) for p in summed - self._written if p in self._names}
+            self._checksums = self._hash([p for p in summed - self._written if p in self._names])
         self._versions = versions(self._watched)
 
     def after_forward(self) -> bool:
@@ -100,12 +100,12 @@ class ForwardWrites:
         if after != before:
             self.add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
         if self._checksums:
-            checksums, self._checksums = self._checksums, {}
-            self.add(p for p, old in checksums.items() if self._checksum(p) != old)
+            earlier, self._checksums = self._checksums, {}
+            self.add(p for p, now in self._hash(list(earlier)).items() if now != earlier[p])
         return True
 
-    def _checksum(self, parameter: torch.Tensor) -> int:
-        return checksum([parameter], self._engine.state.checksums.total)
+    def _hash(self, parameters: list[torch.Tensor]) -> dict[torch.Tensor, int]:
+        return dict(zip(parameters, checksums(parameters, self._engine.state.checksums.total), strict=True))
 
     def roll_back(self) -> None:
         """After a failed step, restore the parameters that the forward pass was known to modify."""

@@ -7,7 +7,7 @@ reduced again after a peer dies, and they remain in place if the step fails. Thi
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -19,6 +19,18 @@ from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.collectives import Collective
+from ftkit.runtime.host_copy import HostCopy
+
+Flag = Callable[[], bool]
+"""A function that returns whether any replica has set the flag of a bucket. It may wait for the GPU."""
+
+
+def _flagged() -> bool:
+    return True
+
+
+def _not_flagged() -> bool:
+    return False
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
@@ -135,9 +147,14 @@ class Bucket:
         self._copy(divisor)
         return self._flat
 
-    def is_flagged(self) -> bool:
-        """Return True if any replica has set `flag`; call this after the reduction and before `free`."""
-        return self.has_flag and bool(self._flat[-1])
+    def read_flag(self) -> Flag:
+        """Start reading whether any replica has set `flag`; call this between the reduction and `free`."""
+        if not self.has_flag:
+            return _not_flagged
+        if not self._flat.is_cuda:
+            return _flagged if self._flat[-1] else _not_flagged
+        copy = HostCopy(self._flat[-1])
+        return lambda: bool(copy.get())
 
     def refill(self) -> None:
         """Copy this replica group's gradients into the flat tensor again.
@@ -164,7 +181,7 @@ class Bucket:
                     else:  # a subclass may not support `out=`
                         view.copy_(grad).mul_(1 / divisor)
             if self.has_flag:
-                self._flat[-1] = float(self.flag)
+                self._flat[-1].fill_(self.flag)  # an assignment would wait for the GPU
 
     def hand_out(self, *, copies: bool = True) -> None:
         """Store the averages in the parameters' `.grad`, as copies or as views of the bucket.
@@ -249,16 +266,15 @@ def hand_out(
     averages: list[Collective],
     *,
     copies: bool = True,
-) -> bool:
+) -> Flag:
     """Wait for all buckets to be averaged, and store the averages in the parameters' `.grad`.
 
-    If the step has failed, all gradients stay unchanged (invariant H3). Returns whether any replica has set
-    the flag of the last bucket.
+    If the step has failed, all gradients stay unchanged (invariant H3). Returns the flag of the last bucket.
     """
     for average in averages:
         average.wait()
     is_lost = manager.errored() is not None
-    is_flagged = bool(buckets) and not is_lost and buckets[-1].is_flagged()
+    is_flagged = buckets[-1].read_flag() if buckets and not is_lost else _not_flagged
     for bucket in buckets:
         if not is_lost:
             bucket.hand_out(copies=copies)
@@ -279,6 +295,7 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     buckets, own = cut_buckets(trained, has_flag=True), [p.grad for p in trained]
     if buckets:
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
-    if hand_out(manager, buckets, send(manager, buckets)):
+    is_flagged = hand_out(manager, buckets, send(manager, buckets))
+    if is_flagged():
         restore_sparse(manager, trained, own)
     engine.passes.note_averaged(math.inf)

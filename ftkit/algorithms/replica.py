@@ -41,6 +41,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.collectives import Collective
+from ftkit.runtime.host_copy import HostCopy, to_device
 
 logger = logging.getLogger(__name__)
 
@@ -563,27 +564,34 @@ class Replica:
         assert running is not None, "a pass has begun"
         while len(running.sent) < len(running.buckets):
             self._send(running)
-        unused = self._unused_by_all() if self._finds_unused and self._names else []
-        if hand_out(self._manager, running.buckets, running.sent, copies=False):
-            self.buffers.request_review()
+        missing, users = self._count_users() if self._finds_unused and self._names else ({}, None)
+        is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=False)
+        if running.buckets and running.buckets[-1].has_flag:
+            self.buffers.note_flag(is_flagged)
         sparse = [p for p in self._model.sparse if p.requires_grad]
         if sparse and not self._engine.cuts_differ():
             average_sparse(self._manager, sparse)
-        for parameter in unused:
-            parameter.grad = None
+        if missing and users is not None:  # as in torch's DDP, only then does the CPU wait for the counts
+            self._drop_unused(missing, users)
         self._owes_in = self._expects_in = 0
 
-    def _unused_by_all(self) -> list[torch.Tensor]:
-        """Return the parameters that received no gradient on any replica.
+    def _count_users(self) -> tuple[dict[int, torch.Tensor], torch.Tensor | None]:
+        """Count the replicas that have a gradient for each trained parameter, with one all-reduce.
 
-        Finding them takes one all-reduce. If the step has failed, the list is empty.
+        Return the parameters without a gradient on this replica, by their index, and the counts. If the step
+        has failed, the counts are None.
         """
         trained = list(self._names)
-        used = torch.tensor(
-            [p.grad is not None for p in trained], dtype=torch.int32, device=trained[0].device
-        )
-        there = self._manager.allreduce(used, average=False).wait()
-        return [p for p, number in zip(trained, used.tolist(), strict=True) if there and not number]
+        missing = {index: p for index, p in enumerate(trained) if p.grad is None}
+        users = to_device([p.grad is not None for p in trained], torch.int32, trained[0].device)
+        return missing, users if self._manager.allreduce(users, average=False).wait() else None
+
+    def _drop_unused(self, missing: Mapping[int, torch.Tensor], users: torch.Tensor) -> None:
+        """Remove the gradients of the parameters that no replica has used; see `_count_users`."""
+        counts = HostCopy(users).get().tolist()
+        for index, parameter in missing.items():
+            if not counts[index]:
+                parameter.grad = None
 
     def _forget(self) -> None:
         """Forget the backward pass in progress, because the step was abandoned."""

@@ -17,6 +17,7 @@ from torch import nn
 
 from ftkit.algorithms.torch_inside import check_batch_norm_input, outside_compiler
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.host_copy import to_device
 
 
 class SyncBatchNorms:
@@ -61,7 +62,7 @@ class SyncBatchNorms:
         own = _moments(wide)
         is_filler = engine.step.started and (engine.passes.stands_in or not engine.share())
         total = self._sum(own * 0 if is_filler else own)
-        if total is None or not total[-1]:
+        if total is None:
             total = own
         count = total[-1].detach().clamp(min=1)
         mean = total[:channels] / count
@@ -75,28 +76,34 @@ class SyncBatchNorms:
         return (y if layer.bias is None else y + layer.bias.view(shape)).to(x.dtype)
 
     def _sum(self, moments: torch.Tensor) -> torch.Tensor | None:
-        """Sum the moments over all ranks of all replicas; return None if the step has failed."""
+        """Sum the moments over all ranks of all replicas.
+
+        Return None if the step has failed or no rank has a sample. As in torch's layer, the CPU waits for the
+        GPU once.
+        """
         engine = self._engine
         if self._manager.settings.group_world_size > 1 and dist.is_initialized():
             moments = _sum_with(moments, _sum_in_group)
         if not engine.step.started:  # a pass without gradients between two steps, such as `update_bn`
             own = moments.tolist()
             found = engine.step.ask(lambda votes: votes.totals(own)) if engine.quorum_id else None
-            return moments if found is None else moments.new_tensor(found)
+            return _unless_empty(moments if found is None else moments.new_tensor(found))
         if len(engine.step_members()) == 1:
-            return moments
+            return _unless_empty(moments)
         more_follow = engine.passes.more_follow
         while not (more_follow and self._surplus_in == engine.passes.step):
             # Replicas may have different numbers of micro-batches. Their last ones are always paired, and
             # surplus ones are normalized locally.
-            total = torch.cat([moments.detach(), moments.new_tensor([more_follow, not more_follow])])
+            place = to_device([more_follow, not more_follow], moments.dtype, moments.device)
+            total = torch.cat([moments.detach(), place])
             if not self._manager.allreduce(total, average=False).wait():
                 return None
-            if not total[-2:].all():
-                return _attach(moments, total[:-2], self._sum_gradients)
+            count, num_earlier, num_last = total[-3:].tolist()
+            if not (num_earlier and num_last):
+                return _attach(moments, total[:-2], self._sum_gradients) if count else None
             if more_follow:
                 self._surplus_in = engine.passes.step
-        return moments
+        return _unless_empty(moments)
 
     def _sum_gradients(self, grad: torch.Tensor) -> torch.Tensor:
         """Combine the replicas' gradients of the batch statistics, in the backward pass.
@@ -175,7 +182,12 @@ def _moments(x: torch.Tensor) -> torch.Tensor:
     centered, shift = x - center, center.flatten().double()
     first, second = centered.sum(dims).double(), centered.square().sum(dims).double()
     squares = second + 2 * shift * first + count * shift.square()
-    return torch.cat([first + count * shift, squares, shift.new_tensor([count])])
+    return torch.cat([first + count * shift, squares, shift.new_full((1,), count)])
+
+
+def _unless_empty(moments: torch.Tensor) -> torch.Tensor | None:
+    """Return the moments, or None if they cover no sample."""
+    return moments if moments[-1] else None
 
 
 @torch.no_grad()

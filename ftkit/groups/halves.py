@@ -80,7 +80,8 @@ class HalvedWork(Work):
 
     def is_completed(self) -> bool:
         """Return True if the reduction has finished or the group has failed."""
-        return self._done or (self._inner.is_completed() and self._group.errored() is not None)
+        # On a device, `_done` only means that both collectives have been queued on the stream.
+        return self._inner.is_completed() and (self._done or self._group.errored() is not None)
 
     def get_future(self) -> torch.futures.Future[Any]:
         """Wait for the reduction, and return a future that is already complete."""

@@ -9,12 +9,15 @@ from __future__ import annotations
 import ctypes
 import logging
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
 from torch.utils.hooks import RemovableHandle
+
+from ftkit.runtime.host_copy import HostCopy
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +70,8 @@ class BatchCheck:
         self._steps_left = 0
         self._hash = 0
         """The hash of the current step's inputs, or 0 if there were none."""
+        self._copies: deque[HostCopy] = deque()
+        """The inputs that are not in `_hash` yet, because a GPU is still copying them to the host."""
         self._identical, self._repeated = _Evidence(_IDENTICAL), _Evidence(_REPEATED)
 
     def load(self, seen: Iterable[int]) -> None:
@@ -94,18 +99,28 @@ class BatchCheck:
         """Remove the hooks."""
         while self._handles:
             self._handles.pop().remove()
-        self._steps_left = self._hash = 0
+        self._steps_left = 0
+        self.end_step()
 
     def _add(self, inputs: object) -> None:
         for tensor in _tensors_in(inputs, _DEPTH):
             with suppress(RuntimeError, TypeError):  # Some tensor subclasses do not expose their memory.
-                self._hash = zlib.crc32(_bytes_of(tensor), self._hash) or 1
+                self._copies.append(HostCopy(_sample_of(tensor)))
+            while self._copies and self._copies[0].is_ready():
+                self._hash_next()
+
+    def _hash_next(self) -> None:
+        copy = self._copies.popleft().get()
+        data = ctypes.string_at(copy.data_ptr(), copy.nbytes) if copy.data_ptr() else b""
+        self._hash = zlib.crc32(data, self._hash) or 1
 
     def ballot(self, place: int) -> list[int]:
         """Return a list of `SLOTS` integers to send with the commit vote.
 
         One item is this replica's batch hash, and the others are 0. `place` is this replica's rank.
         """
+        while self._copies:
+            self._hash_next()
         slots = [0] * SLOTS
         slots[place % SLOTS] = self._hash
         return slots
@@ -131,6 +146,7 @@ class BatchCheck:
     def end_step(self) -> None:
         """Forget the inputs of the step that has ended."""
         self._hash = 0
+        self._copies.clear()
 
 
 class _Evidence:
@@ -187,10 +203,8 @@ def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:
             yield from _tensors_in(item, depth - 1)
 
 
-def _bytes_of(tensor: torch.Tensor) -> bytes:
-    """Return the bytes of a tensor, or of evenly spaced elements if it is large."""
+def _sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the elements of a tensor, or evenly spaced elements if it is large."""
     flat = tensor.detach().reshape(-1)
     # An odd stride does not select the same column of every row.
-    sample = flat[:: (flat.numel() // _SAMPLE - 1) | 1] if flat.numel() > 2 * _SAMPLE else flat
-    copy = torch.empty(sample.shape, dtype=sample.dtype, device="cpu").copy_(sample)
-    return ctypes.string_at(copy.data_ptr(), copy.nbytes) if copy.data_ptr() else b""
+    return flat[:: (flat.numel() // _SAMPLE - 1) | 1] if flat.numel() > 2 * _SAMPLE else flat

@@ -5,9 +5,9 @@ then, each replica still has its own gradients. If a peer dies in that time, the
 gradients back into the buckets and redo the all-reduce. This is called salvaging the step. This module knows
 nothing about quorums or votes.
 
-On a GPU, the CPU waits for the device only at the end of a backward pass. Reductions other than gradient
-buckets do not block the CPU: the CUDA stream orders the use of their results. The step ends only after these
-reductions have succeeded.
+On a GPU, the CPU waits for the device once at the end of a backward pass, however many buckets there are.
+Reductions other than gradient buckets do not block the CPU: the CUDA stream orders the use of their results.
+The step ends only after these reductions have succeeded.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.quantized import Codec
 from ftkit.groups.recut import Part
 from ftkit.groups.work import in_stream_order
+from ftkit.runtime.host_copy import HostCopy
 from ftkit.runtime.timer import StepTimer
 
 logger = logging.getLogger(__name__)
@@ -210,11 +211,8 @@ class Collectives:
         """Whether a backward pass has sent some buckets and will never send the rest."""
         self.moved_at = time.monotonic()
         """When a reduction was last started or finished (monotonic clock)."""
-        self.finite = True
-        """False if this step's averaged gradients contain NaN, infinity, or values whose squares overflow.
-
-        Only a sample of the elements is checked. All replicas get the same answer.
-        """
+        self._squares: list[float | HostCopy] = []
+        """The sums of squares of samples from this step's averaged gradients; see `finite`."""
         self.failed = False
         self.paused = False
         """Whether new all-reduces are queued instead of started.
@@ -225,6 +223,16 @@ class Collectives:
         self.num_begun = 0
         """How many reductions the script has asked for in this step."""
 
+    @property
+    def finite(self) -> bool:
+        """False if this step's averaged gradients contain NaN, infinity, or values whose squares overflow.
+
+        Only a sample of the elements is checked. All replicas get the same answer.
+        """
+        # The newest copy is read first, because the earlier copies have then arrived too.
+        sums = (total if isinstance(total, float) else float(total.get()) for total in self._squares[::-1])
+        return all(total < _HUGE for total in sums)  # also False for NaN
+
     # -- the training thread and autograd ------------------------------------------------------------
 
     def begin(self) -> None:
@@ -234,7 +242,7 @@ class Collectives:
             self._unproven.clear()
             self._generation += 1
             self._handed_out = self._broken_off = self.failed = self.paused = self.opened = False
-            self.finite = True
+            self._squares = []
             self.num_begun = 0
 
     def reduce(self, call: Collective) -> Collective:
@@ -268,26 +276,29 @@ class Collectives:
                 return
             generation = self._generation
             works = [(c, c.work) for c in calls if c.started and not c.done]
-        for call, work in works:
-            try:
-                if work is not None and _is_ordered(call):
-                    work.wait()
-                elif work is not None:
-                    _wait(work, [w for _, w in works if w is not None])
-            except Exception as error:  # a backend error ends the step, not the process
-                self._failed(error, generation)
-                return
-            self.moved_at = time.monotonic()
-            call.done = generation == self._generation
+        running = [work for _, work in works if work is not None]
+        try:
+            # A quantized all-reduce launches its second half in `wait`. On a GPU, all second halves are
+            # queued here. The GPU would otherwise wait for the CPU twice per bucket.
+            for queued in filter(in_stream_order, running):
+                queued.wait()
+            for call, work in works:
+                if work is not None and (call.held or not in_stream_order(work)):
+                    _wait(work, running)
+                self.moved_at = time.monotonic()
+                call.done = generation == self._generation
+        except Exception as error:  # a backend error ends the step, not the process
+            self._failed(error, generation)
+            return
         with self.lock:
             ended = generation == self._generation and not self.paused and all(c.done for c in calls)
         if not ended or (calls and calls[-1].last and not self._gate(lambda: generation == self._generation)):
             return
-        finite = all(_is_finite(call.tensor) for call in calls if call.held)
+        squares = _sums_of_squares([call.tensor for call in calls if call.held])
         with self.lock:
             # If the queue was paused meanwhile, the salvager may already be restarting all reductions.
             if generation == self._generation and (self.opened or not self.paused):
-                self.finite = self.finite and finite
+                self._squares += squares
                 self._handed_out = True
                 self._hand_out(calls)
 
@@ -467,11 +478,28 @@ def _is_ordered(call: Collective) -> bool:
     return not call.held and call.work is not None and in_stream_order(call.work)
 
 
-def _is_finite(flat: torch.Tensor) -> bool:
-    sample = flat if flat.numel() <= _SAMPLE else flat[:: flat.numel() // _SAMPLE]
-    if sample.dtype is not torch.float32:
-        sample = sample.abs().float()
-    return float(sample.dot(sample)) < _HUGE  # also False for NaN
+def _sums_of_squares(buckets: list[torch.Tensor]) -> list[float | HostCopy]:
+    """Return the sums of squares of samples from the buckets, without waiting for a GPU.
+
+    The buckets on a GPU share one sum for each dtype, so that few kernels are launched.
+    """
+    sums: list[float | HostCopy] = []
+    on_gpu: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
+    for flat in buckets:
+        sample = flat if flat.numel() <= _SAMPLE else flat[:: flat.numel() // _SAMPLE]
+        if flat.is_cuda:
+            on_gpu.setdefault((flat.device, flat.dtype), []).append(sample)
+        else:
+            sums.append(float(_sum_of_squares(sample)))
+    for samples in on_gpu.values():
+        sums.append(HostCopy(_sum_of_squares(torch.cat(samples))))
+    return sums
+
+
+def _sum_of_squares(values: torch.Tensor) -> torch.Tensor:
+    if values.dtype is not torch.float32:
+        values = values.abs().float()
+    return values.dot(values)
 
 
 def _wait(work: Work, others: list[Work]) -> None:

@@ -80,6 +80,21 @@ def checksum(tensors: Iterable[torch.Tensor], known: KnownSum = lambda tensor: N
     return digest_of(number for number in sums if number)
 
 
+def checksums(tensors: Iterable[torch.Tensor], known: KnownSum = lambda tensor: None) -> list[int]:
+    """Return the `checksum` of each tensor by itself. The CPU waits once for each device."""
+    pending: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
+    sums: list[list[int | torch.device]] = []  # A device stands for the next of its pending sums.
+    for whole in tensors:
+        sums.append([])
+        for tensor in plain_tensors([whole]):
+            if (found := known(tensor)) is None:
+                pending[tensor.device].append(_sum(tensor))
+            sums[-1].append(tensor.device if found is None else found)
+    read = {device: iter(torch.stack(parts).tolist()) for device, parts in pending.items()}
+    numbers = [[part if isinstance(part, int) else next(read[part]) for part in parts] for parts in sums]
+    return [digest_of(number for number in parts if number) for parts in numbers]
+
+
 def total(
     parameters: Iterable[torch.Tensor],
     optimizers: Iterable[torch.optim.Optimizer],

@@ -107,8 +107,8 @@ def test_constant_buffers_cost_no_message_and_are_not_read(replicas, monkeypatch
             counts.append((engine.step.collectives.num_begun, ballots, len(summed) - read))
         return counts
 
-    summed, checksum = [], buffer_table.checksum
-    monkeypatch.setattr(buffer_table, "checksum", lambda *given: summed.append(1) or checksum(*given))
+    summed, checksums = [], buffer_table.checksums
+    monkeypatch.setattr(buffer_table, "checksums", lambda *given: summed.append(1) or checksums(*given))
     for counts in replicas(2, train, **PATIENT):
         assert counts[0][2] > 0
         assert counts[2:] == [(1, 1, 0)] * 3

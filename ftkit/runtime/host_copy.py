@@ -1,0 +1,43 @@
+"""Move small tensors between the host and a GPU without blocking the CPU.
+
+`tensor.item()` and `torch.tensor(values, device="cuda")` wait for all earlier work on the CUDA stream. The
+GPU is then idle until the CPU has launched new work. The copies in this module are only queued on the stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+
+class HostCopy:
+    """A copy of a tensor in host memory, which is started now and read later.
+
+    The copy holds the values that the tensor has at this point of the current CUDA stream.
+    """
+
+    __slots__ = ("_arrived", "_copy")
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        is_cuda = tensor.is_cuda
+        self._copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=is_cuda)
+        self._copy.copy_(tensor, non_blocking=is_cuda)
+        self._arrived = torch.cuda.current_stream(tensor.device).record_event() if is_cuda else None
+
+    def is_ready(self) -> bool:
+        """Return True if `get` would not block."""
+        return self._arrived is None or self._arrived.query()
+
+    def get(self) -> torch.Tensor:
+        """Return the contiguous copy. If it has not arrived yet, wait for it, but not for later GPU work."""
+        if self._arrived is not None and not self._arrived.query():
+            self._arrived.synchronize()
+        return self._copy
+
+
+def to_device(values: Sequence[float], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Return `values` as a tensor on `device`."""
+    if device.type != "cuda":
+        return torch.tensor(values, dtype=dtype, device=device)
+    return torch.tensor(values, dtype=dtype, device="cpu", pin_memory=True).to(device, non_blocking=True)
