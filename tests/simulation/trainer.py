@@ -195,8 +195,8 @@ class Process:
         self.drifted = False
         """Whether this rank's state may have diverged since the last comparison."""
         self.group: Group | None = None
-        self.next_group: Group | None = None
-        """The process group of the next quorum."""
+        self.next_groups: list[Group] = []
+        """The process groups of the planned quorums. A rank may still enter one that has been replaced."""
         self.goodbye: ev.Goodbye | None = None
         self.inbox = Pipe(self.world)
         self.num_commits = self._num_discarded = 0
@@ -300,10 +300,10 @@ class Process:
 
     def cut(self, *, sockets_close: bool = True) -> None:
         """Close the connections to the members of all quorums."""
-        for group in (self.group, self.next_group):
+        for group in (self.group, *self.next_groups):
             if group is not None:
                 group.leave(self, sockets_close=sockets_close)
-        self.group = self.next_group = None
+        self.group, self.next_groups = None, []
 
     # -- the keeper ---------------------------------------------------------------------------------
 
@@ -359,10 +359,8 @@ class Process:
         if quorum.seat(self.name) is None:
             self._met_ahead = quorum.id
             return
-        if self.next_group is not None:
-            self.next_group.leave(self)
-        self.next_group = self.replica.job.group(quorum, self.place)
-        self.next_group.arrive("meet", self, [0])
+        self.next_groups.append(self.replica.job.group(quorum, self.place))
+        self.next_groups[-1].arrive("meet", self, [0])
 
     # -- what is next ---------------------------------------------------------------------------------
 
@@ -525,8 +523,12 @@ class Process:
     def _meet(self) -> None:
         quorum = self.rank.quorum
         assert quorum is not None, "a rendezvous needs a quorum"
-        self.group, self.next_group = self.replica.job.group(quorum, self.place), None
-        self._met = self._met_ahead == quorum.id
+        self.group = self.replica.job.group(quorum, self.place)
+        prepared, self.next_groups = self.next_groups, []
+        for group in prepared:
+            if group is not self.group:
+                group.leave(self)
+        self._met = self.group in prepared and self._met_ahead >= quorum.id
         if self._met:
             self._greet()
         else:
@@ -817,10 +819,10 @@ class Process:
 
     def on_failure(self, group: Group, kind: str | tuple[str, int], why: str) -> None:
         """Handle a collective that has failed on this rank. The peers may not have noticed the failure."""
-        if group is self.next_group:
-            self.next_group.leave(self)
-            self.next_group = None
-            if self.rank.must_meet(group.quorum):
+        if group in self.next_groups:
+            group.leave(self)
+            self.next_groups.remove(group)
+            if self.rank.following == group.quorum and self.rank.must_meet(group.quorum):
                 self.fail(f"{self.name} could not meet quorum {group.quorum.id}")
             return
         if group is self.group and self._doing == (kind if isinstance(kind, str) else kind[0]):
@@ -828,8 +830,8 @@ class Process:
 
     def on_result(self, group: Group, kind: str | tuple[str, int], result: list[int]) -> None:
         """Continue with the action that follows a completed collective."""
-        if group is self.next_group and kind == "meet":
-            self._met_ahead = group.quorum.id
+        if group in self.next_groups and kind == "meet":
+            self._met_ahead = max(self._met_ahead, group.quorum.id)
         if group is not self.group:
             return
         doing = kind if isinstance(kind, str) else kind[0]
