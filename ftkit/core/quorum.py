@@ -159,16 +159,16 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     if old and (has_ended or all(candidates[r].few_will_do for r in old)):
         policy = msgspec.structs.replace(policy, min_replicas=1)  # such a quorum commits nothing
 
-    begun = min((view.tickets_seen.get(r, now) for r in old), default=now)
     missing = [r for r in staying if r not in candidates]  # rule 2
-    if missing and old and all(candidates[r].salvages for r in old):  # the step may be long on all members
-        return Wait(reason=f"waiting for {_names(missing)} of quorum {quorum_id(view)} to stop")
-    if missing and old and now < begun + policy.join_timeout:
-        waited = f"{now - begun:.1f} s of {policy.join_timeout:g} s"
-        return Wait(
-            reason=f"waiting for {_names(missing)} of quorum {quorum_id(view)} to stop, {waited}",
-            until=begun + policy.join_timeout,
-        )
+    if missing and old:
+        reason = f"waiting for {_names(missing)} of quorum {quorum_id(view)} to stop"
+        # A member that salvages its step may still be computing, and the step may be long on all members.
+        since = min((view.tickets_seen.get(r, now) for r in old if not candidates[r].salvages), default=None)
+        if since is None:
+            return Wait(reason=reason)
+        if now < since + policy.join_timeout:
+            waited = f"{now - since:.1f} s of {policy.join_timeout:g} s"
+            return Wait(reason=f"{reason}, {waited}", until=since + policy.join_timeout)
 
     chosen = _admit(view, candidates, old, policy)  # rule 5
     chosen = _within_reach(candidates, chosen, old, policy)
@@ -183,7 +183,8 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     if not old or (view.quorum is not None and newest < view.quorum.newest()):  # rule 4
         asking = {(r, ticket.incarnation) for r, ticket in candidates.items()}
         given_up = [s for s in seats if s[:2] not in asking and obituary(view, s) is None]
-        wait = _wait_to_replace(view, given_up, policy, now, begun if old else None)
+        begun = min((view.tickets_seen.get(r, now) for r in old), default=None)
+        wait = _wait_to_replace(view, given_up, policy, now, begun)
         if wait is not None:
             return wait
     reason = describe({s.replica_id for s in seats}, set(chosen), joined=set(chosen) - set(old))

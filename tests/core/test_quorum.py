@@ -79,6 +79,15 @@ def test_rule_2_a_live_member_is_waited_for_but_not_forever() -> None:
     assert names(decide(seen, POLICY, 10.0)) == "a"
 
 
+def test_rule_2_the_wait_does_not_count_from_a_request_to_salvage_a_step() -> None:
+    """I13: b asked in the middle of a long step, so its request does not show that c is late."""
+    current = quorum(7, dict.fromkeys("abc", V(6, 9)))
+    tickets = [ticket("a", 8, V(7, 9)), ticket("b", 8, V(7, 9), salvages=True)]
+    seen = view("abc", tickets, current, tickets_seen={"a": 20.0, "b": 0.0})
+    assert reason(decide(seen, POLICY, 21.0)) == "waiting for c of quorum 7 to stop, 1.0 s of 10 s"
+    assert names(decide(seen, POLICY, 30.0)) == "ab"
+
+
 def test_rule_2_a_leaving_member_is_not_waited_for() -> None:
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     seen = view("ab", [ticket("a", 8, V(7, 9)), ticket("b", 8, V(7, 9), leaving=True)], current)

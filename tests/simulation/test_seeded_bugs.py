@@ -73,13 +73,26 @@ def hangs_are_not_detected(patch: pytest.MonkeyPatch) -> None:
 
 
 def failures_of_peers_count(patch: pytest.MonkeyPatch) -> None:
-    """A member gives up after it has waited for a slow peer too often."""
+    """A member gives up after a peer has failed too often."""
     patch.setattr(Rank, "_is_fault_of_peer", lambda self: False)
 
 
 def any_abort_is_a_complaint(patch: pytest.MonkeyPatch) -> None:
     """A death during a phase that is slow on all members makes the survivors look hung."""
     patch.setattr(Member, "complaint", lambda self: 0 if self.seen.abort is None else self.seen.abort.epoch)
+
+
+def the_wait_for_a_member_counts_from_a_salvage(patch: pytest.MonkeyPatch) -> None:
+    """The first member that finishes a long step excludes a peer that needs a moment longer."""
+    decide = quorum.decide
+
+    def deciding(view: quorum.View, policy: Policy, now: float) -> Any:
+        if any(not t.salvages and t.version.step for t in view.tickets.values()):
+            tickets = {r: msgspec.structs.replace(t, salvages=False) for r, t in view.tickets.items()}
+            view = msgspec.structs.replace(view, tickets=tickets)
+        return decide(view, policy, now)
+
+    patch.setattr(proposing, "decide", deciding)
 
 
 def sections_are_ignored(patch: pytest.MonkeyPatch) -> None:
@@ -509,8 +522,15 @@ NO_QUORUM = scripted(Fault(3.0, "etcd down", 0, 6.0), Fault(3.1, "crash"), num_r
 """A member dies while etcd is down, so no new quorum can form within the time limit of a salvage."""
 
 HANGS = several(draw_hang)
-LONG_HANGS = several(lambda seed: draw_hang(1080 + seed))
-"""Few schedules keep a member waiting often enough to exhaust its retries. Seed 1084 is the first."""
+CRASH_LOOP = scripted(
+    Fault(3.0, "bad heals", 1, 15.0),
+    *(Fault(3.0 + second, "crash", 1) for second in range(14)),
+    num_replicas=2,
+    min_replicas=2,
+    expected_replicas=2,
+    expect="hang",
+)
+"""A member cannot train without its peer, and the peer keeps crashing or failing to heal."""
 ANY = several(draw_any)
 TAKEOVERS = several(draw_takeover)
 HEALS = several(draw_schedule, kinds=["kill source", "bad heals", "crash", "join"])
@@ -559,9 +579,10 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_proposal_ignores_an_end_that_it_has_not_seen, "I11", several(draw_end)),
     (the_first_replica_starts_alone, "I12", several(draw_start)),
     (hangs_are_not_detected, "I6", HANGS),
-    (failures_of_peers_count, "I13", LONG_HANGS),
+    (failures_of_peers_count, "I13", CRASH_LOOP),
     (any_abort_is_a_complaint, "I13", HANGS),
     (sections_are_ignored, "I13", HANGS),
+    (the_wait_for_a_member_counts_from_a_salvage, "I13", lambda: [draw_any(8122564)]),
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
     (a_replaced_planned_quorum_is_forgotten, "planned", lambda: [draw_any(5044721)]),
     (quorum_ids_ignore_an_old_abort, "I6", lambda: [draw_any(5050423)]),
@@ -586,6 +607,8 @@ def test_the_check_of_each_invariant_catches_its_bug(
         seen_.add(outcome.invariant)
         assert outcome.invariant != "error", outcome.violation
         if outcome.invariant == invariant:
+            monkeypatch.undo()
+            assert not run(schedule).violation, "the schedule also fails without the planted bug"
             return
     pytest.fail(f"no violation of {invariant} in {MOST_SEEDS} schedules, only of {sorted(seen_)}")
 
