@@ -136,7 +136,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     def _await(self, attempt: Attempt) -> None:
         attempt.thread.start()
-        if not attempt.settled.wait(attempt.left_s()) and attempt.given_up is None:
+        if not attempt.wait() and attempt.given_up is None:
             why = (
                 f"rendezvous {attempt.prefix!r} of rank {attempt.rank} of {attempt.size} failed within"
                 f" {attempt.timeout_s:g} s: {attempt.phase}"

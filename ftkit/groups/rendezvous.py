@@ -129,6 +129,19 @@ class Attempt:
         """Return the seconds until the deadline, and at least one millisecond."""
         return max(0.001, self.deadline - time.monotonic())
 
+    def extend(self, timeout_s: float) -> None:
+        """Allow the attempt `timeout_s` seconds in total, unless its limit is already higher."""
+        if timeout_s > self.timeout_s:
+            self.deadline += timeout_s - self.timeout_s
+            self.timeout_s = timeout_s
+
+    def wait(self) -> bool:
+        """Wait until the attempt has settled. Return False if the deadline, which may move, passes first."""
+        while not self.settled.wait(self.left_s()):
+            if time.monotonic() >= self.deadline:
+                return False
+        return True
+
     def meet(self) -> None:
         """Connect to the store and wait until all peers have joined."""
         link = self.link
