@@ -175,7 +175,7 @@ class Manager(DeprecatedManagerNames):
             )
         self._engine.step.passes.note_averaged(tensor.numel() * average)
         collectives, codec = self._engine.step.collectives, codec_of(should_quantize)
-        return collectives.reduce(Collective(collectives, tensor, average=average, codec=codec))
+        return self._engine.step.reduce(Collective(collectives, tensor, average=average, codec=codec))
 
     def average_metrics(
         self, metrics: Mapping[str, float | torch.Tensor], *, weight: float = 1.0, by_all_ranks: bool = False

@@ -194,6 +194,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                 self._session = None
                 self._leftovers.append(session)
 
+    def wait_for_device(self) -> None:
+        """Wait until the group's device has finished all work that this process has launched on it."""
+        return  # Collectives on host tensors use no device.
+
     def close(self) -> None:
         """Abort the group, free its resources and refuse any later `configure`. This is idempotent."""
         with self._lock:

@@ -241,6 +241,11 @@ class ProcessGroupNCCL(ProcessGroup):
             problem = session.problem()
             return session.launch(start, tracked=tracked) if problem is None else FailedWork(problem)
 
+    def wait_for_device(self) -> None:
+        """Wait until the GPU has finished all work that this process has launched on it."""
+        if self._device.type == "cuda":
+            torch.cuda.synchronize(self._device)
+
     def barrier(self) -> Work:
         """Start a barrier whose `wait()` blocks the CPU until all ranks have reached it."""
         work = super().barrier()

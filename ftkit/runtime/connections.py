@@ -5,6 +5,10 @@ for the next quorum can run while the current quorum is still training.
 
 A third channel connects the ranks within one replica group. Only this channel outlives a quorum. The ranks
 need it to act together, whatever happens to the quorum.
+
+NCCL may deadlock if a communicator is created while the script's own communicators are in use on the same
+GPU. In a replica group with several ranks, an NCCL group is therefore created only when the caller needs it,
+while that caller waits and the GPU is idle (H8).
 """
 
 from __future__ import annotations
@@ -67,6 +71,10 @@ class Connections:
         """The threads for background work."""
         self._forming: Task | None = None
         self._form_error: Exception | None = None
+        self._postponed: Callable[[], None] | None = None
+        """The call that creates the process group, if the creation has to wait for an idle GPU."""
+        self.forming_since: float | None = None
+        """The monotonic time since which a thread has waited for an NCCL group to form, or None."""
         self._ahead: dict[int, BallotBox] = {}
         """The connections that were opened in advance for the next set of replicas (quorum), by quorum id.
 
@@ -260,9 +268,14 @@ class Connections:
             before.close()
 
     def form(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Form the process group for gradients in the background. The first all-reduce waits for it."""
+        """Form the process group for gradients in the background. The first all-reduce waits for it.
+
+        If `shares_device` is True, the group is not formed until `formed` is called.
+        """
         plane, store, name = self._place(quorum, records)
         limit = self._settings.rendezvous_timeout
+        if self.shares_device:  # the peers arrive at the end of their backward pass, as for an all-reduce
+            limit += self._settings.collective_timeout
 
         def work() -> None:
             try:
@@ -272,7 +285,23 @@ class Connections:
 
         self._wait_formed()
         self._form_error = None
-        self._forming = self.pool.start(work, "ftkit-form")
+        if not self.shares_device:
+            self._forming = self.pool.start(work, "ftkit-form")
+            return
+        self._postponed = work
+        if self.data.configured:  # after a planned change, which happens between two steps
+            self.data.wait_for_device()
+            self.data.abort("another quorum was entered")
+
+    @property
+    def shares_device(self) -> bool:
+        """Whether the gradients use NCCL on a GPU on which the script may run NCCL collectives too."""
+        return not self.data.takes_host_tensors and self._settings.group_world_size > 1
+
+    @property
+    def is_postponed(self) -> bool:
+        """Whether the process group does not exist yet, and the next call of `formed` creates it."""
+        return self._postponed is not None
 
     def _wait_formed(self) -> None:
         if self._forming is not None:
@@ -302,8 +331,21 @@ class Connections:
         return data.allreduce(tensor) if codec is None else QuantizedWork(data, tensor, codec, sent)
 
     def formed(self) -> ProcessGroup:
-        """Wait for the process group to form and return it, or raise the error that prevented it."""
-        self._wait_formed()
+        """Wait for the process group to form and return it, or raise the error that prevented it.
+
+        If `is_postponed` is True, the caller must be the thread that runs the script. All ranks of the
+        replica group must have launched the same collectives of the script by then (H8).
+        """
+        if self._postponed is not None:
+            self.data.wait_for_device()
+            with self._lock:  # an abort either happens before this block or aborts the new group
+                self._check()
+                self._forming, self._postponed = self.pool.start(self._postponed, "ftkit-form"), None
+        self.forming_since = None if self.data.takes_host_tensors else time.monotonic()
+        try:
+            self._wait_formed()
+        finally:
+            self.forming_since = None
         if self._form_error is not None:
             raise self._form_error
         return self.data

@@ -407,7 +407,7 @@ class Engine:
             codec=codec,
             parts=self.state.numbered(parts or {}) if self.step.cuts_differ else (),
         )
-        return collectives.reduce(call)
+        return self.step.reduce(call)
 
     def break_off_backward(self) -> None:
         """Fail the step, because a backward pass has sent only some of its buckets."""

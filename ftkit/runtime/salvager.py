@@ -3,6 +3,9 @@
 The training thread keeps computing meanwhile. Salvaging works only if the script has not received an averaged
 gradient yet, and only if all ranks of all survivors can take part. Otherwise the step is repeated in the new
 quorum.
+
+If the script may be using its own NCCL communicators, this thread must not create or use another one (H8). It
+then only forms the quorum, and the training thread redoes the all-reduce (`TrainingStep.reduce`).
 """
 
 from __future__ import annotations
@@ -97,7 +100,8 @@ class Salvager:
                 if rank.phase is not Phase.COMPUTING:
                     break
                 quorums.record("salvaged")
-                collectives.resume()
+                if not quorums.connections.is_postponed:
+                    collectives.resume()
             else:
                 return
             collectives.fail()

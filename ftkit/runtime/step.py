@@ -147,6 +147,8 @@ class TrainingStep:
         with self.quorums.driving:
             if not current() or rank.phase is not Phase.COMPUTING or rank.resumes or collectives.failed:
                 return False
+            if self._is_held_back:  # The averages are those of the previous quorum.
+                return False
             if collectives.opened:  # An earlier backward pass of this step has passed the gate.
                 return True
             try:
@@ -190,6 +192,7 @@ class TrainingStep:
         since = [
             self.quorums.blocked_since,
             self._connections.votes.waiting_since(),
+            self._connections.forming_since,
             time.monotonic() if self._salvager.busy else None,
         ]
         pending = [self.collectives.moved_at] * self.collectives.num_pending()
@@ -258,6 +261,8 @@ class TrainingStep:
             self.collectives.fail()
             return False
         before, self._begun_in = self._begun_in, self.quorums.quorum.id
+        if self._connections.is_postponed and self.num_replicas() > 1:
+            self.collectives.pause()
         self._computing = True
         self._progress.mark(StepPhase.COMPUTE)
         if self.rank.error:  # The quorum has failed just now.
@@ -278,6 +283,45 @@ class TrainingStep:
     def share(self) -> float:
         """Return this member's weight in the step's averages."""
         return 1 / max(self.num_replicas(), 1) if self._weight is None else self._weight
+
+    def reduce(self, call: Collective) -> Collective:
+        """Start an all-reduce of the current step, on the thread that runs the script.
+
+        The all-reduces are held back while the NCCL group of a new quorum is postponed. They start with the
+        last gradient bucket, or with an all-reduce that is not a bucket. The script may wait for those two
+        kinds, so all ranks of all groups reach them in the same order (H1, H8).
+        """
+        self.collectives.reduce(call)
+        if not (call.handed_out if call.last else call.held or call.started):
+            self._start_held_back()
+        return call
+
+    @property
+    def _is_held_back(self) -> bool:
+        """Whether the step's all-reduces wait for the training thread to create the NCCL group."""
+        return self.collectives.paused and self._connections.is_postponed
+
+    def _start_held_back(self) -> None:
+        """Create the postponed NCCL group, and start the all-reduces that have waited for it.
+
+        If the quorum fails meanwhile, repeat this in the next quorum until the step is salvaged or lost.
+        """
+        if not self._connections.shares_device:
+            return
+        waiting = self._timer.begin_wait()
+        try:
+            while True:
+                self._salvager.wait_idle()
+                with self.quorums.driving:
+                    if not self._is_held_back:
+                        if not self._salvager.busy:
+                            return
+                    elif self.rank.error or self.rank.resumes:
+                        self._salvager.wake()
+                    else:
+                        self.collectives.resume()
+        finally:
+            self._timer.end_wait(waiting)
 
     def _launch(self, call: Collective) -> Work | None:
         num = self.num_replicas()
@@ -463,6 +507,7 @@ class TrainingStep:
     def _end_reductions(self) -> None:
         """Wait until every rank of this replica group has its averaged gradients, or the step has failed."""
         while True:
+            self._start_held_back()
             self.collectives.drain()
             self._salvager.wait_idle()
             done = (

@@ -1,0 +1,81 @@
+"""A sharded job that records when ftkit creates and uses its process group, and a fault in that job."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+
+import ftkit
+from tests.algorithms.hsdp_cases import BUCKET
+from tests.algorithms.hsdp_world import Place, manager
+from tests.algorithms.parallel_cases import ROWS, WIDTH, blocks, by_fsdp
+from tests.conftest import wait_until
+
+FAULT_STEP = 2
+
+
+def recording_group(device: str, calls: list[str]) -> ftkit.ProcessGroup:
+    """Return a group that ftkit treats as NCCL, and that appends its calls to `calls`."""
+
+    class Recording(ftkit.ProcessGroupNCCL if device == "cuda" else ftkit.ProcessGroupGloo):
+        takes_host_tensors = False
+
+        def configure(self, *arguments: Any, **options: Any) -> None:
+            calls.append("create")
+            super().configure(*arguments, **options)
+
+        def allreduce(self, *arguments: Any, **options: Any) -> Any:
+            is_salvager = threading.current_thread().name == "ftkit-salvager"
+            calls.append("reduce on the salvager" if is_salvager else "reduce")
+            return super().allreduce(*arguments, **options)
+
+    return Recording(timeout_s=30)
+
+
+def death_in_backward(place: Place, settings: dict[str, Any], device: str, folder: Path) -> dict[str, Any]:
+    """Kill the last group in a backward pass, and return each step's calls on the process group.
+
+    The survivors continue their backward pass only after the salvager has formed the next quorum. The entry
+    "last layer" marks the point up to which FSDP2 certainly has collectives left to launch.
+    """
+    model = blocks().to(device)
+    divided = by_fsdp(model, init_device_mesh(device, (place.ranks,)))
+    calls: list[str] = []
+    told: dict[str, Any] = {"calls": [], "committed": []}
+
+    def in_backward(_: torch.Tensor) -> None:
+        if m.current_step() == FAULT_STEP:
+            (folder / f"waits.{place.number}").touch()
+            if place.group == place.groups - 1:
+                wait_until(lambda: len([*folder.glob("waits.*")]) == place.groups * place.ranks)
+                os.kill(os.getpid(), signal.SIGKILL)
+            calls.clear()
+            wait_until(lambda: len(m.members()) == place.groups - 1)
+            time.sleep(0.3)  # A salvager that redoes the all-reduce itself would do so in this time.
+        calls.append("last layer")
+
+    model[0][1].register_forward_hook(lambda _, __, output: output.register_hook(in_backward) and None)
+    more = {"min_replicas": place.groups - 1, "expected_replicas": place.groups}
+    with manager(settings | more, pg=recording_group(device, calls)) as m:
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        m.register_state_dict_fn("model", model.load_state_dict, model.state_dict)
+        ftkit.replicate(m, model, bucket_bytes=BUCKET)
+        optimizer = ftkit.Optimizer(m, inner)
+        for _ in range(FAULT_STEP + 2):
+            optimizer.zero_grad()
+            divided.backward(torch.randn(ROWS, WIDTH, device=device) + place.group)
+            optimizer.step()
+            told["committed"].append(optimizer.committed)
+            told["calls"].append(calls.copy())
+            calls.clear()
+        told["weights"] = [p.to_local().tolist() for p in model.parameters()]
+        dist.barrier()
+    return told
