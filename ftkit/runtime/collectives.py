@@ -25,6 +25,7 @@ from torch.distributed import Work
 from torch.futures import Future
 
 from ftkit.errors import ConfigError, GroupError
+from ftkit.groups.halves import HalvedWork
 from ftkit.groups.quantized import Codec
 from ftkit.groups.recut import Part
 from ftkit.groups.work import in_stream_order
@@ -205,6 +206,8 @@ class Collectives:
 
         They can still fail, so `drain` waits for them at the end of the step.
         """
+        self._is_launching = False
+        """Whether a launch is running. A launch waits for the peers while the process group connects."""
         self._generation = 0
         self._handed_out = False
         self._broken_off = False
@@ -278,10 +281,9 @@ class Collectives:
             works = [(c, c.work) for c in calls if c.started and not c.done]
         running = [work for _, work in works if work is not None]
         try:
-            # A quantized all-reduce launches its second half in `wait`. On a GPU, all second halves are
-            # queued here. The GPU would otherwise wait for the CPU twice per bucket.
-            for queued in filter(in_stream_order, running):
-                queued.wait()
+            for call, work in works:
+                if work is not None and _waits_in_stream(call, work):
+                    work.wait()
             for call, work in works:
                 if work is not None and (call.held or not in_stream_order(work)):
                     _wait(work, running)
@@ -430,7 +432,7 @@ class Collectives:
         """
         calls = [c for c in tuple(self._calls) if c.started and not c.done]
         works = [c.work for c in calls if c.work is not None] + list(self._unproven)
-        return sum(not work.is_completed() for work in works)
+        return self._is_launching + sum(not work.is_completed() for work in works)
 
     def is_stuck(self, for_s: float) -> bool:
         """Return True if an all-reduce is pending and none has started or finished for `for_s` seconds.
@@ -456,10 +458,13 @@ class Collectives:
         call.started = True
         self.moved_at = time.monotonic()
         generation = self._generation
+        self._is_launching = True
         try:
             call.work = self._launch(call)
         except Exception as error:  # the group was just aborted, or its backend failed
             self._failed(error, generation)
+        finally:
+            self._is_launching = False
 
     def _failed(self, error: Exception, generation: int) -> None:
         with self.lock:
@@ -476,6 +481,15 @@ def _is_ordered(call: Collective) -> bool:
     buckets.
     """
     return not call.held and call.work is not None and in_stream_order(call.work)
+
+
+def _waits_in_stream(call: Collective, work: Work) -> bool:
+    """Return whether the CUDA stream should wait for `work` before the CPU waits for any all-reduce.
+
+    A bucket needs this only if it is reduced by two collectives, because `wait` launches the second one. The
+    CPU would otherwise wait for the GPU twice per bucket.
+    """
+    return in_stream_order(work) and (not call.held or isinstance(work, HalvedWork))
 
 
 def _sums_of_squares(buckets: list[torch.Tensor]) -> list[float | HostCopy]:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import threading
 from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
 
+import pytest
 import torch
 from torch.distributed import Work
 from torch.futures import Future
 
 from ftkit.errors import Aborted, GroupError
+from ftkit.groups.halves import HalvedWork
 from ftkit.groups.nccl import StreamWork
 from ftkit.runtime.collectives import Collective, Collectives
 from tests.conftest import wait_until
@@ -78,6 +82,15 @@ def test_a_collective_that_was_queued_during_a_membership_change_completes() -> 
     works[0].end()
     waiting.join(4.0)
     assert not waiting.is_alive()
+
+
+def test_a_launch_that_blocks_counts_as_waiting_for_peers() -> None:
+    """The watchdog would otherwise take a slow connection for a hang of this replica."""
+    seen: list[int] = []
+    collectives = Collectives(lambda call: seen.append(collectives.num_pending()), lambda error: None)
+    reduce(collectives)
+    assert seen == [1]
+    assert collectives.num_pending() == 0
 
 
 class Ended:
@@ -184,3 +197,46 @@ def test_the_end_of_a_backward_pass_waits_for_the_device() -> None:
     backward.join(10.0)
     assert first.handed_out
     assert not collectives.can_salvage()
+
+
+class InTwoParts(HalvedWork):
+    """A reduction that runs as two collectives on a device, as a quantized one does."""
+
+    def __init__(self, tensor: torch.Tensor, launched: list[OnDevice]) -> None:
+        session = SimpleNamespace(writing=threading.Lock(), aborted=None)
+        group: Any = SimpleNamespace(session=lambda: session, errored=lambda: None)
+        super().__init__(group, tensor)
+        self._launched = launched
+        self._inner = self._turn()
+
+    def _turn(self) -> Work:
+        self._launched.append(OnDevice(self._tensor))
+        return StreamWork(self._launched[-1], Ended())
+
+    def _end(self) -> None:
+        """Write nothing, because the test does not read the result."""
+
+
+@pytest.mark.parametrize("held", [True, False])
+def test_two_part_reductions_are_queued_at_once_and_the_step_waits_for_their_end(held: bool) -> None:
+    """The CPU must not wait for the device between the parts, and a slow device must not fail the step."""
+    works: list[OnDevice] = []
+    errors: list[Exception] = []
+    collectives = Collectives(lambda call: InTwoParts(call.tensor, works), errors.append)
+
+    def step() -> None:
+        for last in (False, False, held):
+            collectives.reduce(Collective(collectives, torch.ones(1), average=True, held=held, last=last))
+        collectives.drain()
+
+    thread = threading.Thread(target=step, daemon=True)
+    thread.start()
+    wait_until(lambda: len(works) == 6)
+    thread.join(0.1)
+    assert thread.is_alive()
+    assert collectives.num_pending() == 3
+    for work in works:
+        work.end()
+    thread.join(10.0)
+    assert not thread.is_alive()
+    assert not errors

@@ -8,7 +8,7 @@ import random
 import pytest
 import torch
 
-from ftkit.runtime.digest import WRAP, digest, total
+from ftkit.runtime.digest import WRAP, checksum, checksums, digest, total
 
 ODD = 20_001
 """The size of a tensor that is summed on its own, and whose bytes are not a multiple of eight."""
@@ -101,3 +101,21 @@ def test_opposite_bit_flips_in_a_weight_and_a_moment_do_not_cancel_out() -> None
     weight.view(torch.int32)[0, 0] += 1
     optimizer.state[model[2].weight]["exp_avg_sq"].view(torch.int32)[0, 0] -= 1
     assert digest(model.parameters(), [optimizer]) != before
+
+
+def test_checksums_of_many_tensors_equal_the_checksum_of_each() -> None:
+    """The sums are read together, and each must return to its own tensor."""
+    known = torch.ones(5)
+    tensors = [
+        torch.arange(3),
+        torch.empty(0),
+        torch.eye(2).to_sparse(),
+        known,
+        torch.zeros(2),
+        torch.rand(7),
+    ]
+
+    def known_sum(tensor: torch.Tensor) -> int | None:
+        return 7 if tensor.data_ptr() == known.data_ptr() else None
+
+    assert checksums(tensors, known_sum) == [checksum([tensor], known_sum) for tensor in tensors]
