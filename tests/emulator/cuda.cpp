@@ -1,4 +1,5 @@
 // The part of the CUDA runtime that torch calls. Device memory is host memory, on which kernels.py computes.
+#include <atomic>
 #include <cstdlib>
 #include <cstring>
 #include <map>
@@ -10,7 +11,7 @@
 
 namespace {
 
-enum { SUCCESS = 0, INVALID_DEVICE = 101, NO_KERNEL = 209, NOT_READY = 600 };
+enum { INVALID_DEVICE = 101, NO_KERNEL = 209, NOT_READY = 600 };
 enum { PAGEABLE, PINNED, DEVICE };
 constexpr size_t MEMORY = size_t(16) << 30;
 
@@ -24,6 +25,7 @@ auto& lock = *new std::recursive_mutex;
 auto& blocks = *new std::map<const char*, Block, std::greater<>>;
 auto& streams = *new std::map<int, std::vector<Stream*>>;
 thread_local int current_device = 0, last_error = SUCCESS;
+std::atomic<long> host_syncs = 0;
 
 std::vector<std::string> visible() {
   std::istringstream told(getenv("CUDA_VISIBLE_DEVICES"));
@@ -73,7 +75,28 @@ Stream& stream_of(Stream* handle) {
 
 std::string device_name() { return visible()[current_device]; }
 
+int device_index() { return current_device; }
+
+std::vector<Done> work_on(int device) {
+  std::lock_guard held(lock);
+  std::vector<Done> work;
+  for (Stream* stream : streams[device]) work.push_back(stream->last());
+  return work;
+}
+
 extern "C" {
+
+// -- for kernels.py and control.py
+
+long emulated_host_syncs() { return host_syncs; }
+
+// Wait until a kernel may run. The wait counts as a host synchronization only if it is one on a GPU too.
+void emulated_wait(int device, Stream* stream, int counts) {
+  host_syncs += counts;
+  int before = std::exchange(current_device, device);
+  stream_of(stream).synchronize();
+  current_device = before;
+}
 
 // -- devices
 
@@ -94,10 +117,8 @@ int cudaGetDeviceProperties(Properties* all, int device) {
 }
 
 int cudaDeviceSynchronize() {
-  std::unique_lock held(lock);
-  auto own = own_streams();
-  held.unlock();
-  for (Stream* stream : own) stream->synchronize();
+  host_syncs++;
+  for (Done& done : work_on(current_device)) wait_for(done);
   return SUCCESS;
 }
 
@@ -131,6 +152,7 @@ int cudaPointerGetAttributes(PointerAttributes* all, const void* pointer) {
 int cudaMemcpyAsync(void* to, const void* from, size_t size, int, Stream* stream) {
   Done done = stream_of(stream).add([=] { memmove(to, from, size); });
   if (block_of(to).kind == PAGEABLE || block_of(from).kind == PAGEABLE) done.wait();
+  if (block_of(to).kind == PAGEABLE) host_syncs++;
   return SUCCESS;
 }
 
@@ -152,7 +174,7 @@ int cudaStreamIsCapturing(Stream*, int* status) { return answer(status, 0); }
 int cudaStreamGetCaptureInfo(Stream*, int* status) { return answer(status, 0); }
 int cudaThreadExchangeStreamCaptureMode(int*) { return SUCCESS; }
 int cudaStreamQuery(Stream* stream) { return is_done(stream_of(stream).last()) ? SUCCESS : NOT_READY; }
-int cudaStreamSynchronize(Stream* stream) { return stream_of(stream).synchronize(), SUCCESS; }
+int cudaStreamSynchronize(Stream* stream) { return host_syncs++, stream_of(stream).synchronize(), SUCCESS; }
 
 int cudaStreamWaitEvent(Stream* stream, Event* event, unsigned) {
   if (Done done = recorded(event); !is_done(done)) stream_of(stream).add([=] { done.wait(); });
@@ -171,9 +193,6 @@ int cudaEventRecord(Event* event, Stream* stream) {
 
 int cudaEventRecordWithFlags(Event* event, Stream* stream, unsigned) { return cudaEventRecord(event, stream); }
 
-int cudaEventSynchronize(Event* event) {
-  if (Done done = recorded(event); done.valid()) done.wait();
-  return SUCCESS;
-}
+int cudaEventSynchronize(Event* event) { return host_syncs++, wait_for(recorded(event)), SUCCESS; }
 
 }

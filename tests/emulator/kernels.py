@@ -6,6 +6,7 @@ blocks during that wait.
 
 from __future__ import annotations
 
+import ctypes
 import warnings
 from functools import partial
 from typing import Any
@@ -19,8 +20,22 @@ NO_KERNELS = {
 }  # fmt: skip
 """The operators that only manage memory, and that are not replaced."""
 
+READ_ON_HOST = {
+    "_unique",
+    "_unique2",
+    "bincount",
+    "equal",
+    "masked_select",
+    "nonzero",
+    "unique_consecutive",
+    "unique_dim",
+}
+"""The operators that synchronize the host on a GPU, because the host needs their result or its size."""
+
 CPU = torch.device("cpu")
 _library = torch.library.Library("aten", "IMPL")
+_wait = ctypes.CDLL(None).emulated_wait
+_wait.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_int]
 
 
 def on_host(value: Any) -> Any:
@@ -54,11 +69,22 @@ def operator(name: str, args: tuple[Any, ...]) -> Any:
     return packet if has_number else getattr(packet, overload or "default")
 
 
+def synchronizes(name: str, args: tuple[Any, ...]) -> bool:
+    """Return whether an operator makes the host wait for the stream on a real GPU."""
+    if name != "copy_":
+        return name.partition(".")[0] in READ_ON_HOST
+    to, source, non_blocking = (*args, False)[:3]
+    if not isinstance(source, torch.Tensor) or to.is_cuda == source.is_cuda or not to.numel():
+        return False
+    return not (non_blocking and (to.is_cuda or to.is_pinned()))
+
+
 def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Emulate an operator's behavior on a GPU."""
     leaves = tree_leaves((args, kwargs))
     device = device_of(name, leaves)
-    torch.cuda.current_stream(device).synchronize()
+    stream = torch.cuda.current_stream(device)
+    _wait(stream.device_index, stream.cuda_stream, synchronizes(name, args))
     with torch._C.DisableTorchFunction():
         host_args, host_kwargs = tree_map(on_host, (args, kwargs))
         result = operator(name, args)(*host_args, **host_kwargs)

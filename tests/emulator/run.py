@@ -16,21 +16,37 @@ import sys
 import tempfile
 from pathlib import Path
 
+from violations import Violations
+
 HERE = Path(__file__).resolve().parent
 BUILD = HERE.parents[1] / "build" / "emulator"
+PLUGINS = """\
+[torch.backends]
+emulator = emulated_kernels:install
+[pytest11]
+emulator = emulated_pytest_plugin
+"""
 
 
 def build() -> Path:
     """Compile the library unless it is up to date, and install the kernels next to it as a torch plugin."""
     library, plugin = BUILD / "libcuda.so.1", BUILD / "emulated_kernels-0.dist-info"
-    if library.exists() and all(p.stat().st_mtime < library.stat().st_mtime for p in HERE.glob("*.*")):
+    sources = [p for p in HERE.glob("*.*") if not p.name.startswith("test_")]
+    if library.exists() and all(p.stat().st_mtime < library.stat().st_mtime for p in sources):
         return library
     plugin.mkdir(parents=True, exist_ok=True)
     (plugin / "METADATA").write_text("Name: emulated_kernels\nVersion: 0\n")
-    (plugin / "entry_points.txt").write_text("[torch.backends]\nemulator = emulated_kernels:install\n")
-    shutil.copy(HERE / "kernels.py", BUILD / "emulated_kernels.py")
-    flags = ["-std=c++20", "-O2", "-shared", "-fPIC", f"-Wl,-soname,{library.name}"]
-    subprocess.run(["g++", *flags, *HERE.glob("*.cpp"), "-o", library], check=True)
+    (plugin / "entry_points.txt").write_text(PLUGINS)
+    for module in ("kernels", "violations", "pytest_plugin"):
+        shutil.copy(HERE / f"{module}.py", BUILD / f"emulated_{module}.py")
+    flags = ["-std=c++20", "-O1", "-shared", "-fPIC", f"-Wl,-soname,{library.name}"]
+    # One translation unit compiles the standard headers only once. Running processes keep the old library.
+    unit, draft = (
+        "".join(f'#include "{p}"\n' for p in sorted(HERE.glob("*.cpp"))),
+        BUILD / f"{os.getpid()}.so",
+    )
+    subprocess.run(["g++", *flags, "-x", "c++", "-", "-o", draft], input=unit, text=True, check=True)
+    draft.replace(library)
     return library
 
 
@@ -46,7 +62,11 @@ def main() -> int:
             "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(args.gpus))),
             "EMULATED_NETWORK": network,
         }
-        return subprocess.run(args.command, env=os.environ | env).returncode
+        code = subprocess.run(args.command, env=os.environ | env).returncode
+        found = Violations(Path(network)).new()
+    if found:
+        print("FAILED: the command broke NCCL's rules.", *found, sep="\n\n", file=sys.stderr)
+    return code or int(bool(found))
 
 
 if __name__ == "__main__":

@@ -9,11 +9,18 @@
 #include <mutex>
 #include <string>
 #include <thread>
+#include <vector>
+
+constexpr int SUCCESS = 0;  // in CUDA and in NCCL
 
 using Done = std::shared_future<void>;
 
 inline bool is_done(const Done& done) {
   return !done.valid() || done.wait_for(std::chrono::seconds(0)) == std::future_status::ready;
+}
+
+inline void wait_for(const Done& done) {
+  if (done.valid()) done.wait();
 }
 
 class Stream {
@@ -31,9 +38,7 @@ class Stream {
     return last_;
   }
 
-  void synchronize() {
-    if (Done done = last(); done.valid()) done.wait();
-  }
+  void synchronize() { wait_for(last()); }
 
  private:
   void run() {
@@ -58,3 +63,9 @@ Stream& stream_of(Stream* handle);
 
 // The ID of this thread's device that all processes share, whichever devices they can see.
 std::string device_name();
+
+// The index of this thread's device.
+int device_index();
+
+// The last work on each stream of a device. Waiting for all of it synchronizes the device.
+std::vector<Done> work_on(int device);
