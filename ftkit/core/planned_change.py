@@ -21,8 +21,21 @@ The replica may be fine, because news of its etcd key can arrive late.
 PAUSE_S = 1.0
 """How many seconds a quorum trains before more replicas may join.
 
-Replicas that arrive during this pause are then admitted together, in one change of quorum.
+Replicas that arrive during this pause are then admitted together, in one change of quorum. The pause also
+keeps a replica that dies after each join from stopping the training. `restarts_pause` has the exception.
 """
+
+
+def restarts_pause(previous: Quorum | None, running: Quorum) -> bool:
+    """Return whether the quorum `running` must train for `PAUSE_S` before it admits replicas.
+
+    `previous` is the last quorum that committed a step before `running`, if the caller knows it. A quorum
+    that has only lost members continues the pause of `previous`, which has usually ended long ago. A member
+    that dies can therefore return at once.
+
+    A replica that dies during its heal leaves the same members behind as before. Those members pause again.
+    """
+    return previous is None or not {s[:2] for s in running.seats} < {s[:2] for s in previous.seats}
 
 
 def follow(
@@ -30,7 +43,8 @@ def follow(
 ) -> Propose | Wait:
     """Choose the members of the quorum that follows `running`.
 
-    All members of `running` had reached `version` at the time `begun`, by the caller's clock.
+    All members of `running` have reached `version`. The pause before a join (`PAUSE_S`) started at the time
+    `begun`, by the caller's clock.
 
     Only one planned quorum exists at a time. While the members can still enter that quorum, new requests to
     join or leave wait for the quorum after it.

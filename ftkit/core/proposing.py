@@ -11,7 +11,7 @@ import msgspec
 from ftkit.core import events as ev
 from ftkit.core.judge import final_step
 from ftkit.core.model import Policy, Quorum, Run, Version
-from ftkit.core.planned_change import follow
+from ftkit.core.planned_change import follow, restarts_pause
 from ftkit.core.quorum import Wait, decide, quorum_id
 from ftkit.core.seen import Seen
 
@@ -36,8 +36,10 @@ class Proposing:
         self._replica_id = replica_id
         self._policy = policy
         self._ready_since: float | None = None
-        self._begun = (0, 0.0)
-        """The id of the quorum in which this member trains, and the time at which that training began."""
+        self._trained_in: Quorum | None = None
+        """The last quorum in which this member has committed a step."""
+        self._pause_begun = 0.0
+        """The time at which the latest pause between two joins started."""
 
     def look(
         self, seen: Seen, at_work: AtWork | None, run: Run, place: int, now: float
@@ -54,9 +56,10 @@ class Proposing:
                 policy = msgspec.structs.replace(policy, min_replicas=1, expected_replicas=0)
             decision = decide(seen, policy, now)
         else:
-            if self._begun[0] != at_work[0].id:
-                self._begun = (at_work[0].id, now)
-            decision = follow(seen, *at_work, self._policy, now, begun=self._begun[1])
+            previous, self._trained_in = self._trained_in, at_work[0]
+            if (previous is None or previous.id != at_work[0].id) and restarts_pause(previous, at_work[0]):
+                self._pause_begun = now
+            decision = follow(seen, *at_work, self._policy, now, begun=self._pause_begun)
         if isinstance(decision, Wait):
             self._ready_since = None
             return decision

@@ -6,7 +6,7 @@ import pytest
 
 from ftkit.core import events as ev
 from ftkit.core.model import FRESH, Abort, Departed, Policy, Quorum, Seat, Ticket, Version
-from ftkit.core.planned_change import PAUSE_S, UNSEEN_S, follow
+from ftkit.core.planned_change import PAUSE_S, UNSEEN_S, follow, restarts_pause
 from ftkit.core.quorum import Propose, View, Wait, decide
 from tests.core.talk import POLICY, Talk, none_of, only, record, ticket
 
@@ -149,6 +149,14 @@ def test_a_fast_growing_job_is_not_interrupted_for_each_joiner() -> None:
     assert names(follow(asks, RUNNING, FIRST, Policy(), 9.5, begun=8.5)) == "abc"
     leaves = view(RUNNING, Ticket(replica_id="b", incarnation="b1", epoch=2, leaving=True))
     assert names(follow(leaves, RUNNING, FIRST, Policy(), 9.0, begun=8.5)) == "a"
+
+
+def test_only_a_quorum_that_has_lost_members_admits_a_replica_without_a_new_pause() -> None:
+    """A killed replica returns at once, but a replica that dies during each heal must not stop training."""
+    assert not restarts_pause(next_quorum("c"), next_quorum(number=3))
+    assert restarts_pause(RUNNING, next_quorum(number=3)), "a joiner has died before its first commit"
+    assert restarts_pause(next_quorum("c", "d"), next_quorum("e", number=3))
+    assert restarts_pause(None, RUNNING)
 
 
 def test_a_joiner_is_not_admitted_if_it_cannot_reach_a_member_or_the_job_is_full() -> None:

@@ -14,7 +14,7 @@ from simulation.world import Violation
 
 from ftkit.core.hang import Verdict
 from ftkit.core.heal_plan import Plan
-from ftkit.core.model import BROKEN, FRESH, Finished, Quorum, Version
+from ftkit.core.model import BROKEN, FRESH, Finished, Quorum, Ticket, Version
 
 if TYPE_CHECKING:
     from simulation.replica import Job
@@ -70,6 +70,10 @@ class Checks:
         """For each hang, the seconds until the group was excluded."""
         self.longest_salvage = 0.0
         """The longest time for which a rank has held an interrupted step open, waiting for a quorum."""
+        self.asked_at: dict[str, float] = {}
+        """The time of each incarnation's first ticket for a quorum that had not formed yet."""
+        self.admitted_at: dict[str, float] = {}
+        """For each incarnation that joined a running job, the time at which its quorum was planned."""
         self.forgiving = False
         """Whether etcd may be wiped, so that an unrelated job may reuse the same quorum ids (I8)."""
 
@@ -89,6 +93,8 @@ class Checks:
             trainer = self.job.replicas[value.by].trainer
             if trainer is not None and trainer.num_commits == value.version.step == self.job.num_steps:
                 self.final_step = value.version.step
+        if isinstance(value, Ticket) and value.epoch > self.newest[0]:
+            self.asked_at.setdefault(value.incarnation, self.job.world.now)
         if key != "epoch" or not isinstance(value, Quorum):
             return
         if self.final_step is not None:
@@ -96,6 +102,9 @@ class Checks:
         if not self.num_quorums:
             self._planned_size(value)
         self.num_quorums += 1
+        for seat in value.seats if value.after else ():
+            if seat.version < value.newest():
+                self.admitted_at.setdefault(seat.incarnation, self.job.world.now)
         seats = ", ".join(f"{s.replica_id}@{s.version}" for s in value.seats)
         self.job.world.say("etcd", "quorum %d: %s (by %s; %s)", value.id, seats, value.proposer, value.reason)
         emptied = self._number(value)

@@ -46,7 +46,9 @@ def strike(job: Job, fault: Fault) -> None:
     replicas = [job.replicas[name] for name in sorted(job.replicas)]
     job.world.say("fault", "%s", fault)
     job.checks.mark_fault()
-    (KINDS | LIVES | HANGS | LOSSES)[fault.what](job, replicas[fault.who % len(replicas)], fault.seconds)
+    (KINDS | LIVES | HANGS | LOSSES | RETURNS)[fault.what](
+        job, replicas[fault.who % len(replicas)], fault.seconds
+    )
 
 
 def relief(job: Job) -> None:
@@ -231,6 +233,25 @@ def _lose_for_good(job: Job, replica: Replica, seconds: float) -> None:
     replica.crash() if job.world.chance(0.5) else replica.lose()
 
 
+def _flap(job: Job, replica: Replica, seconds: float) -> None:
+    """Kill a replica that restarts at once. For a while, kill it again during or soon after each heal."""
+    world, until = job.world, job.world.now + seconds
+
+    def wait_for_join() -> None:
+        trainer = replica.trainer
+        if trainer is not None and trainer.alive and trainer.ranks[0].rank.plan is not None:
+            world.after(world.between(0.0, 0.6), kill)
+        elif world.now < until:
+            world.after(0.02, wait_for_join)
+
+    def kill() -> None:
+        replica.crash()
+        wait_for_join()
+
+    replica.restart_s = (0.3, 0.5)
+    kill()
+
+
 def _hang(job: Job, replica: Replica, seconds: float, *, in_section: bool = False) -> None:
     """Stop the training thread of one rank at a random point, with or without the GIL."""
     trainer, rng = replica.trainer, job.world.rng
@@ -305,3 +326,6 @@ LIVES: dict[str, Callable[[Job, Replica, float], None]] = {
 
 LOSSES: dict[str, Callable[[Job, Replica, float], None]] = {"lose for good": _lose_for_good}
 """The faults after which a replica is not restarted."""
+
+RETURNS: dict[str, Callable[[Job, Replica, float], None]] = {"flap": _flap}
+"""The faults after which a replica restarts as fast as a standby does."""

@@ -105,6 +105,8 @@ class Replica:
         self.mute_until = 0.0
         """The time until which no ticket of this replica reaches etcd."""
         self.wanted = True
+        self.restart_s = (0.2, 3.0)
+        """The shortest and the longest delay before a restart."""
         self.checkpoint: tuple[Version, int] = (FRESH, START_STATE)
         self._incarnations = itertools.count(1)
 
@@ -168,7 +170,7 @@ class Replica:
             self.wanted = False
 
     def _restart_later(self) -> None:
-        delay = self.world.between(0.2, 3.0)
+        delay = self.world.between(*self.restart_s)
         self.world.after(delay, self._restart, self.world.chance(0.3))
 
     def _restart(self, from_checkpoint: bool) -> None:

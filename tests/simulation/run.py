@@ -5,6 +5,7 @@ outcome = run(draw_schedule(seed=7))
 
 from __future__ import annotations
 
+import itertools
 import random
 import traceback
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from simulation.world import Violation, World, tell
 
 from ftkit.core.machine import Member
 from ftkit.core.model import Policy
+from ftkit.core.planned_change import PAUSE_S
 
 TTL_S = 1.0
 PEACE_S = 60.0
@@ -27,6 +29,8 @@ PEACE_S = 60.0
 STEPS_IN_PEACE = 3
 QUORUMS_PER_CAUSE = 6
 MOST_BETWEEN_COMMITS_S = 1.0
+ADMITTED_WITHIN_S = 0.5
+"""The time from a first return's ticket to its quorum. It covers one step and the gather window."""
 EXCLUDED_WITHIN_S = 1.3 * COLLECTIVE_S
 
 POLICY = Policy(
@@ -62,7 +66,7 @@ class Schedule:
     saves: bool = False
     """Whether the job has a `checkpoint_dir`."""
     expect: str = ""
-    """The scenario whose stricter checks apply: `outage`, `wipe`, `planned`, `hang` or `salvage`."""
+    """The scenario whose stricter checks apply, such as `outage`, `wipe`, `planned`, `hang` or `flap`."""
 
 
 @dataclass
@@ -162,6 +166,8 @@ def _play(job: Job, schedule: Schedule) -> None:
         _no_step_lost(job)
     elif schedule.expect == "wipe":
         _nothing_forgotten(job)
+    elif schedule.expect == "flap":
+        _joins_are_paced(job, schedule.faults[0].at)
     elif schedule.expect == "hang" and max(job.checks.excluded_after, default=0.0) > EXCLUDED_WITHIN_S:
         raise Violation("I6", f"a hung group was excluded only after {max(job.checks.excluded_after):.1f} s")
     elif schedule.expect == "salvage" and job.checks.longest_salvage > 1.1 * SALVAGE_S:
@@ -194,6 +200,26 @@ def _nothing_forgotten(job: Job) -> None:
             raise Violation("I8", f"{trainer.name} went back to {trainer.version}")
     if checks.num_quorums > num_quorums + 10:
         raise Violation("I8", f"{checks.num_quorums - num_quorums} quorums written after a wipe")
+
+
+def _joins_are_paced(job: Job, killed_at: float) -> None:
+    """Check I15: a replica's first return is admitted at once, and the members train between two joins."""
+    checks = job.checks
+    joins = sorted((when, who) for who, when in checks.admitted_at.items() if when > killed_at)
+    if not joins:  # The replica returned in time for the quorum that followed its death.
+        return
+    when, who = joins[0]
+    if who.endswith("2") and when - checks.asked_at[who] > ADMITTED_WITHIN_S:
+        raise Violation("I15", f"the first return waited {when - checks.asked_at[who]:.2f} s for its quorum")
+    for (earlier, who), (later, _) in itertools.pairwise(joins):
+        since = [lived for lived in checks.lived.values() if lived.quorum.id >= _first_quorum(checks, who)]
+        first = min((when for lived in since for when in lived.commits.values()), default=later)
+        if later - first < PAUSE_S:
+            raise Violation("I15", f"{later - first:.2f} s of training followed the join at {earlier:.2f} s")
+
+
+def _first_quorum(checks: Checks, incarnation: str) -> int:
+    return min(key[1] for key, ids in checks.quorums.items() if any(incarnation == i[1] for i in ids))
 
 
 def _all_is_well(job: Job, since: float) -> bool:
@@ -242,6 +268,8 @@ def draw_any(seed: int) -> Schedule:
         return draw_hang(seed)
     if seed % 32 == 20:
         return draw_hang_among_faults(seed)
+    if seed % 64 == 10:
+        return draw_flap(seed)
     if seed % 16 == 3:
         return draw_outage(seed)
     if seed % 16 == 11:
@@ -318,6 +346,20 @@ def draw_hang_among_faults(seed: int) -> Schedule:
     """Draw a schedule in which members hang while anything else goes wrong."""
     schedule = draw_schedule(seed, kinds=WITHOUT_WIPE + 6 * ["hang", "hang for a while"])
     return replace(schedule, window=20.0)
+
+
+def draw_flap(seed: int) -> Schedule:
+    """Draw a schedule in which one replica restarts at once, and dies again after each join."""
+    rng = random.Random(f"flap {seed}")
+    num = rng.choice((2, 3, 4, 5))
+    return Schedule(
+        seed=seed,
+        num_replicas=num,
+        expected_replicas=num,
+        num_ranks=rng.choice((1, 2)),
+        faults=(Fault(rng.uniform(3.0, 4.0), "flap", rng.randrange(num), 6.0),),
+        expect="flap",
+    )
 
 
 def draw_questions(seed: int) -> Schedule:

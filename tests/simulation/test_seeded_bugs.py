@@ -19,6 +19,7 @@ from simulation.run import (
     Schedule,
     draw_any,
     draw_end,
+    draw_flap,
     draw_hang,
     draw_lives,
     draw_outage,
@@ -447,6 +448,20 @@ def a_restored_quorum_is_taken_for_the_newest(patch: pytest.MonkeyPatch) -> None
     patch.setattr(Member, "_emit", emit)
 
 
+def every_quorum_pauses_before_a_join(patch: pytest.MonkeyPatch) -> None:
+    """A replica that has died once waits until the survivors have trained for the whole pause."""
+    patch.setattr(proposing, "restarts_pause", lambda previous, running: True)
+
+
+def a_failed_heal_starts_no_pause(patch: pytest.MonkeyPatch) -> None:
+    """A replica that dies during each heal is admitted again at once, so its peers hardly train."""
+
+    def restarts_pause(previous: Quorum | None, running: Quorum) -> bool:
+        return previous is None or not {s[:2] for s in running.seats} <= {s[:2] for s in previous.seats}
+
+    patch.setattr(proposing, "restarts_pause", restarts_pause)
+
+
 def several(draw: Callable[..., Schedule], **more: Any) -> Callable[[], Iterable[Schedule]]:
     """Draw schedules of one kind."""
     return lambda: (draw(seed, **more) for seed in range(MOST_SEEDS))
@@ -518,6 +533,9 @@ CLASH = scripted(
 )
 """Etcd loses quorum 1, and a joining replica that never saw it forms another quorum 1."""
 
+WIPED_PLAN = scripted(Fault(3.0, "join"), Fault(3.15, "resume in an emptied etcd", 0, 10.0), num_replicas=1)
+"""Etcd loses a planned quorum, and a stopped member writes its predecessor back. Seed 98 is the first."""
+
 NO_QUORUM = scripted(Fault(3.0, "etcd down", 0, 6.0), Fault(3.1, "crash"), num_replicas=3, expect="salvage")
 """A member dies while etcd is down, so no new quorum can form within the time limit of a salvage."""
 
@@ -578,6 +596,8 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (members_of_the_last_quorum_train_on, "I11", several(draw_end)),
     (a_proposal_ignores_an_end_that_it_has_not_seen, "I11", several(draw_end)),
     (the_first_replica_starts_alone, "I12", several(draw_start)),
+    (every_quorum_pauses_before_a_join, "I15", several(draw_flap)),
+    (a_failed_heal_starts_no_pause, "I15", several(draw_flap)),
     (hangs_are_not_detected, "I6", HANGS),
     (failures_of_peers_count, "I13", CRASH_LOOP),
     (any_abort_is_a_complaint, "I13", HANGS),
@@ -586,7 +606,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
     (a_replaced_planned_quorum_is_forgotten, "planned", lambda: [draw_any(5044721)]),
     (quorum_ids_ignore_an_old_abort, "I6", lambda: [draw_any(5050423)]),
-    (a_restored_quorum_is_taken_for_the_newest, "I9", lambda: [draw_any(6022073)]),
+    (a_restored_quorum_is_taken_for_the_newest, "I9", lambda: itertools.islice(WIPED_PLAN(), 98, None)),
 ]
 
 
