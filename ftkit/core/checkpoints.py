@@ -1,7 +1,8 @@
 """Decide when the replicas write a checkpoint, and which replicas may still complete one.
 
-The replicas agree by adding a few integers to two existing MAX all-reduces. One is the commit vote, which
-ends each step. The other is the rendezvous, which runs whenever a new set of replicas (a quorum) connects.
+The replicas agree on checkpoints without extra communication. They append a few integers to two MAX
+all-reduces that run anyway. The first all-reduce ends each step (the commit vote). The second runs whenever a
+new set of replicas (a quorum) connects.
 
 The module has no clock, I/O or threads.
 """
@@ -24,7 +25,7 @@ class Schedule:
     """Decides when the next periodic checkpoint begins. Each rank has its own instance.
 
     Any rank may ask for a checkpoint, but `due` becomes True only after the requests have been all-reduced.
-    All replicas therefore begin a checkpoint at the same step (C1).
+    All replicas therefore begin a checkpoint at the same step (invariant C1).
     """
 
     def __init__(self, every: int, interval_s: float, now: float) -> None:
@@ -37,7 +38,10 @@ class Schedule:
         self.requested = False
         """Whether this rank wants a checkpoint as soon as possible."""
         self.can_share = True
-        """Whether the replicas' states have the same tensors, so that each replica can write a part."""
+        """Whether the replicas can split the writing of a checkpoint.
+
+        Splitting requires that the states of all replicas consist of the same tensors.
+        """
 
     @property
     def due(self) -> bool:
@@ -53,19 +57,20 @@ class Schedule:
         return self._agreed == _SHARED
 
     def ballot(self, step: int, now: float, *, busy: bool, failed: bool) -> list[int]:
-        """Return the integers that this rank adds to the all-reduce at the end of step `step`.
+        """Return this rank's checkpoint status as integers for the all-reduce that ends step `step`.
 
-        They say whether this rank wants a checkpoint. `busy` is True if this rank is still writing the
-        previous checkpoint. `failed` is True if that write has failed.
+        The first integer says whether this rank wants a checkpoint. The other two are `busy` (the previous
+        checkpoint is still being written) and `failed` (that write has failed).
         """
         is_multiple = self._every > 0 and step % self._every == 0
         wanted = self.requested or is_multiple or now >= min(self._last_at + self._interval_s, self._retry_at)
         return [wanted * (_SHARED if self.can_share else _ALONE), int(busy), int(failed)]
 
     def count(self, reduced: Sequence[int]) -> bool:
-        """Update the schedule from `reduced`, the all-reduced result of `ballot`.
+        """Update the schedule with the checkpoint status of all ranks, at the end of a step.
 
-        Return whether the previous checkpoint has failed on any rank.
+        `reduced` is the all-reduced result of the method `ballot`. Return True if the previous checkpoint has
+        failed on any rank.
 
         No checkpoint becomes due while a rank is still writing the previous one. A rank therefore never holds
         two checkpoint copies in memory.
@@ -83,10 +88,13 @@ class Schedule:
         return [self._agreed, int(now - self._last_at)]
 
     def met(self, reduced: Sequence[int], now: float) -> None:
-        """Update the schedule from `reduced`, the all-reduced result of `greeting`.
+        """Synchronize the checkpoint timer with the other replicas after a membership change.
 
-        This tells a new replica how old the last checkpoint is. Otherwise each new replica would restart the
-        timer, and a job whose replicas are replaced often would never reach `interval_s`.
+        `reduced` is the all-reduced result of the method `greeting`. From it, a new replica learns how old
+        the last checkpoint is.
+
+        Without this exchange, each new replica would restart the timer. A job whose replicas are replaced
+        often might then never write a checkpoint.
         """
         self._agreed, age_s = reduced
         self._last_at = min(self._last_at, now - age_s)
@@ -101,22 +109,22 @@ class Schedule:
 
 
 def can_tell(view: View, quorum_id: int) -> bool:
-    """Return whether the etcd snapshot `view` is recent enough to pass to `remaining`.
+    """Return whether the cached etcd keys are recent enough to show who is still in the job.
 
-    The snapshot must contain the quorum `quorum_id` or a later one. After etcd has lost its data, this is
-    false until the replicas have written their quorum back (I8).
+    `view` is the cache. It must contain the quorum `quorum_id` or a later quorum. If etcd loses its data, the
+    result is False until the replicas have written their quorum to etcd again (invariant I8).
     """
     return view.quorum is not None and view.quorum.id >= quorum_id
 
 
 def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
-    """Return the ids of the replicas in `seats` that are still part of the job.
+    """Return the ids of the given replicas that are still part of the job.
 
-    `seats` holds members of the quorum `quorum_id`. A replica is dropped if it has died, or if a later quorum
-    has excluded it. Leaving in a planned change does not count as exclusion, so such a replica can finish its
-    checkpoint.
+    `seats` lists the replicas to check, which are members of the quorum `quorum_id`. The result omits
+    replicas that have died or that a later quorum has excluded. A replica that is leaving gracefully stays in
+    the result, so that it can finish its checkpoint.
 
-    The result is valid only if `can_tell` returns True.
+    Call `can_tell` first, to check that the cached etcd keys in `view` are recent enough.
     """
     newest = view.quorum
     later = newest if newest is not None and quorum_id not in (newest.id, newest.after) else None
@@ -125,17 +133,17 @@ def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
 
 
 def is_proven(*, remains: bool, known_age_s: float, lease_ttl: float, is_last: bool) -> bool:
-    """Return whether it is safe for this replica to complete or delete a checkpoint (C2).
+    """Return whether this replica may complete or delete a checkpoint (invariant C2).
 
-    That is safe only if the replica is certainly still in the job. The caller must already have checked that
-    the replica may commit steps (I3).
+    Only a replica that is certainly still in the job may do so. An excluded replica could otherwise overwrite
+    newer work. The caller must first check that the replica may commit steps (invariant I3).
 
-    `remains` is True if `remaining` lists the replica. `known_age_s` is the time since etcd or a commit vote
-    last confirmed the replica's membership. The confirmation is good for `lease_ttl` seconds, because the
-    peers cannot replace the replica unnoticed in that time.
+    `remains` is True if the function `remaining` lists the replica. `known_age_s` is the time since etcd or a
+    successful step last confirmed the replica's membership. This time must be below `lease_ttl`. After that,
+    the peers could have replaced the replica without its knowledge.
 
-    `is_last` means that no peer is left that could replace the replica, except through a takeover. The age of
-    the confirmation is then ignored.
+    `is_last` is True if no peer keeps training. Only a takeover by new replicas could then replace this
+    replica, so the time limit does not apply.
     """
     return remains and (is_last or known_age_s < lease_ttl)
 
@@ -151,20 +159,21 @@ def has_no_state(version: Version, token: int) -> bool:
 
 
 def may_be_outdated(quorum: Quorum, version: Version) -> bool:
-    """Return whether replicas outside `quorum` may have trained further than its members.
+    """Return whether other replicas may hold a newer state than the members of `quorum`.
 
-    `version` identifies the newest training state that the members hold. Others may have trained if a quorum
-    id lies between that state's quorum and this one. The answer is always False for a quorum that was planned
-    in advance.
+    `version` identifies the members' newest state. Suppose that this state is from quorum 5, and that the
+    members now form quorum 8. Other replicas may then have trained in quorums 6 and 7.
+
+    The result is always False if `quorum` was prepared while its members kept training.
     """
     return not quorum.after and quorum.id > version.epoch + 1
 
 
 def is_newer(stored: Version, version: Version) -> bool:
-    """Return whether the replicas should replace their state in memory with a checkpoint (C3).
+    """Return whether a checkpoint is far enough ahead of the state in memory to be loaded.
 
-    `stored` is the checkpoint's version, and `version` is that of the state in memory. A checkpoint that is
-    only one step ahead is not worth loading. In that case the replicas have merely missed the result of one
-    commit vote.
+    `stored` is the version of the checkpoint, and `version` is the version in memory. The checkpoint must be
+    at least two steps ahead (invariant C3). A lead of one step only means that the replicas missed the result
+    of their last commit vote.
     """
     return stored > version and stored.step > version.step + 1

@@ -22,7 +22,7 @@ class Held(NamedTuple):
     """
 
     digest: int
-    """The hash of its state; 0 if it does not have the newest version."""
+    """The hash of the replica's training state, or 0 if the replica is behind its peers."""
     healed_at: int
     """The step at which the replica last copied its state from a peer.
 
@@ -40,11 +40,10 @@ def digest_of(numbers: Iterable[int]) -> int:
 
 
 def choose(held: Sequence[Held]) -> int:
-    """Return the hash of the state from which all members continue.
+    """Decide which state is correct when the replicas' states differ, and return its hash.
 
-    The state that most members hold wins. In a tie, the member that has trained longest since its last heal
-    wins. The reason is that a member that joined or healed recently is more likely to be wrong. If there is
-    still a tie, the first member in the list wins.
+    The majority wins. A tie goes to the replica that has trained longest since it last copied a peer's state,
+    because a recent copy is more likely to be wrong. A remaining tie goes to the first replica.
     """
 
     def order(digest: int) -> tuple[int, int, int]:
@@ -55,9 +54,10 @@ def choose(held: Sequence[Held]) -> int:
 
 
 def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[Held]) -> Plan:
-    """Return a copy of the heal plan `made` that also heals the members whose state has diverged (I10).
+    """Extend a plan for state transfers, so that diverged replicas also receive the correct state.
 
-    `held` contains each member's state hash, in the order of the replica ranks.
+    `made` is the original plan, which is not modified. `held` contains each replica's state hash, in rank
+    order. See invariant I10.
     """
     right = choose(held)
     whole = {seat.replica_id for seat, state in zip(quorum.seats, held, strict=True) if state.digest == right}
@@ -84,10 +84,7 @@ class Drift:
         It is cleared once the wrong states have been replaced.
         """
         self.own_again = False
-        """Whether this replica has diverged twice in a row.
-
-        After the first time, the replica received a correct copy of the state. That repair did not last.
-        """
+        """Whether this replica has diverged again right after it received a correct copy of the state."""
         self._healed_at = 0
         self._drifted_at: int | None = None
         """The step at which this replica's diverged state was replaced with a correct copy, or None.
@@ -97,14 +94,14 @@ class Drift:
         """
 
     def votes(self, step: int, made: Plan, *, finite: bool = True) -> bool:
-        """Return whether the commit vote of this step also compares the members' state hashes.
+        """Return whether the replicas compare their state hashes at the end of this step.
 
-        The answer is the same on all members. States are compared at regular intervals, and after the first
-        step that follows a heal.
+        All replicas get the same answer. They compare hashes in three cases:
 
-        States are also compared when `finite` is false, which means that the averaged gradients are not
-        finite. One member's corrupt state may be the cause. The update would then corrupt all members in the
-        same way.
+        * The periodic comparison is due.
+        * This is the first step after a replica has copied its state from a peer.
+        * `finite` is False, so the averaged gradients contain NaN or inf. One replica's corrupt state may be
+          the cause. After the update, all replicas would be equally corrupt, which hashes cannot reveal.
         """
         if not self.every or made.num_replicas == 1:
             return False
@@ -112,15 +109,18 @@ class Drift:
         return heals or not finite or step % self.every == 0
 
     def must_compare(self, made: Plan) -> bool:
-        """Return whether the replicas must compare state hashes before one copies its state from another.
+        """Return whether the replicas must compare state hashes before a state transfer.
 
-        There are two cases. In the first, the states are already known to differ. In the second, a replica
-        will receive its state in parts from several peers. Those peers must hold identical states.
+        A comparison is needed if the states are already known to differ. It is also needed if several peers
+        each send a part of the state, because those parts must come from identical states.
         """
         return self.every > 0 and (self.found or (bool(made.healing) and len(made.sources) > 1))
 
     def held(self, digest: int) -> Held:
-        """Return this member's report about its state, which must be up to date."""
+        """Return what this replica contributes to a comparison of states, given its state hash.
+
+        Call this method only if the replica has the newest state version.
+        """
         return Held(digest, self._healed_at)
 
     def compared(self, made: Plan, replica_id: str) -> None:
@@ -135,9 +135,9 @@ class Drift:
             self._drifted_at = made.version.step
 
     def committed(self, step: int) -> None:
-        """Record that all members have committed a step.
+        """Record that all replicas have committed a step.
 
-        If the commit vote compared the members' states, the states were equal.
+        If they compared their state hashes in that step, the commit proves that the hashes were equal.
         """
         if self._drifted_at is not None and step > self._drifted_at and step % self.every == 0:
             self._drifted_at = None

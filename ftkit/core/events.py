@@ -2,8 +2,10 @@
 
 `ftkit.core.machine.Member` handles an event and returns effects. An effect is an action for the caller to
 perform: a write to etcd or a message to the ranks. The state machine repeats an etcd write until an event
-confirms the write. Types with a `tag` are also sent as messages between the ranks of a replica group and
-their keeper process (`ftkit.keeper.messages`).
+confirms the write.
+
+The state machine runs in the keeper, the group's helper process that talks to etcd. The classes that have a
+`tag` also serve as messages between the keeper and the ranks (`ftkit.keeper.messages`).
 """
 
 from __future__ import annotations
@@ -45,11 +47,11 @@ class Listed(msgspec.Struct, frozen=True):
 
 
 class Ready(msgspec.Struct, frozen=True, kw_only=True):
-    """The event that all ranks of the replica group have connected to their keeper process.
+    """The event that all ranks of the replica group have connected to its helper process (keeper).
 
-    `running` is set only when this keeper replaces a keeper that died. `running` is then the last quorum that
-    was offered to the ranks, even if the ranks have since left that quorum. The next event is the ranks' last
-    message about that quorum: `Entered`, `Want` or `Goodbye`.
+    `running` is normally not set. It is set after a keeper has crashed and was restarted, and holds the last
+    quorum that the old keeper offered to the ranks. The ranks may have left that quorum already. They
+    therefore repeat their last message about it next: `Entered`, `Want` or `Goodbye`.
     """
 
     record: Record
@@ -89,26 +91,27 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     The rank sends a new request when this set changes.
     """
     trains_since: int | None = None
-    """The step at which the ranks' unbroken stretch of training began; see `Ticket.trains_since`."""
+    """The step since which the ranks have trained without missing a step; see `Ticket.trains_since`."""
     resumed: bool = False
-    """Whether the ranks have just read a checkpoint from `checkpoint_dir`.
+    """Whether the ranks have just loaded a checkpoint from `checkpoint_dir`.
 
-    etcd may have been empty when they started, so the next quorum takes its id from the clock (I9).
+    After such a resume, etcd may be empty, so the quorum ids of the earlier run are unknown. The next quorum
+    id is therefore derived from the clock, which keeps it above all earlier ids (invariant I9).
     """
     offered: int | None = None
-    """The id of the last quorum that the keeper had offered to the ranks before this request, or None.
+    """The id of the last quorum that the ranks were offered before this request, or None.
 
-    The keeper ignores the request if it has offered a newer quorum in the meantime, because that offer is
-    already on its way to the ranks. The id may belong to an offer that the ranks have discarded. In that
-    case, `failed` gives the reason.
+    A request and an offer can cross on their way between the ranks and the keeper process. The keeper detects
+    this by comparing ids, and ignores a request that is older than its latest offer.
+
+    If the ranks have discarded the offer with this id, `failed` gives the reason.
     """
 
     def may_take(self, quorum: Quorum) -> bool:
-        """Return whether the ranks may enter `quorum` instead of requesting another quorum.
+        """Return whether the existing `quorum` can satisfy this request for a new quorum.
 
-        `quorum` is the successor of the quorum that the ranks have just abandoned. Other members may already
-        be waiting in `quorum`. A new request would abort `quorum`, and those members would then send new
-        requests too.
+        `quorum` was prepared as the successor of an earlier quorum. Other members may already be waiting in
+        it. Using it is cheaper than forming yet another quorum, which would interrupt those members.
         """
         return self.offered is not None and self.offered < quorum.id and self.left < quorum.after
 
@@ -116,8 +119,9 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
 class Entered(msgspec.Struct, frozen=True, tag="entered"):
     """A message that the ranks have entered the quorum `quorum_id`.
 
-    `version` is a state version that all members of the quorum have reached. The version is known after the
-    first committed step, or once local training (LocalSGD or DiLoCo) has started.
+    `version` identifies a training state that all members of the quorum are known to have reached. It is
+    available after the first committed step. With LocalSGD or DiLoCo, it is available as soon as the replicas
+    start training.
     """
 
     quorum_id: int
@@ -155,24 +159,21 @@ class Died(msgspec.Struct, frozen=True):
 
 
 class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
-    """The ranks have left gracefully and are about to exit, so their closed connections are not a failure.
+    """A message that the ranks are exiting gracefully, so that their exit does not count as a crash.
 
-    Each rank sends its own message. The state machine receives the event when all ranks have sent it, or
-    shortly after one rank has left unplanned.
+    Each rank sends its own message. The state machine receives one event when all ranks have done so. If a
+    rank leaves without `planned`, the event follows after a short wait instead.
 
-    `finished` means that training has reached its end, and that no operator asked the ranks to leave.
+    `finished` is True if training is complete and no operator asked the ranks to leave.
     """
 
     how: str = "left"
     version: Version = FRESH
     planned: bool = False
-    """Whether the other members have switched to a quorum that does not include this group.
-
-    The switch happened at this group's last commit vote.
-    """
+    """Whether the other members agreed, in this group's last commit vote, to continue without it."""
     finished: bool = False
     trains_since: int = 0
-    """The step at which the ranks' unbroken stretch of training began."""
+    """The step since which the ranks have trained without missing a step."""
 
 
 class Frozen(msgspec.Struct, frozen=True):
@@ -187,10 +188,10 @@ class Frozen(msgspec.Struct, frozen=True):
 
 
 class Held(msgspec.Struct, frozen=True):
-    """The confirmation that this member's keys in etcd have been written or deleted, as `Hold` requested.
+    """The confirmation that a `Hold` request has been carried out in etcd.
 
-    If `member` is true, the member key is stored under the current lease. So is the quorum request `ticket`,
-    if there is one. If `member` is false, neither key exists.
+    If `member` is True, this replica's member key is stored under its current lease. If `ticket` is set, that
+    request for a quorum is stored too. If `member` is False, neither key exists.
     """
 
     ticket: Ticket | None
@@ -214,16 +215,17 @@ class ProposalFailed(msgspec.Struct, frozen=True):
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """The event that etcd has stopped responding (`on` is true) or responds again (`on` is false).
+    """The event that etcd has stopped responding (`on=True`) or responds again (`on=False`).
 
-    While etcd does not respond, the cached keys may be stale, and no member is evicted (I3). etcd counts as
-    not responding when the last successful lease renewal is older than the lease's TTL. The keeper then sends
-    this event before any other event. The same rule applies if the keeper process itself was suspended.
+    During an outage, the cached keys may be stale, so no member is evicted (invariant I3).
+
+    An outage begins when the lease has not been renewed for longer than its TTL. That also happens if the
+    keeper process, which renews the lease, was suspended. The keeper sends this event before any other.
     """
 
     on: bool
     stood_still: bool = False
-    """Whether this process, and therefore perhaps its whole group, was suspended."""
+    """Whether the cause was a suspension of this process. The group's ranks may have been suspended too."""
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -240,11 +242,11 @@ Event: TypeAlias = (
 class Hold(msgspec.Struct, frozen=True):
     """A request to write this replica's two keys to etcd.
 
-    `record` announces that the replica is running. `ticket` is its request to join the next quorum. A field
-    that is None deletes its key. Both keys are attached to the replica's etcd lease.
+    `record` announces that the replica is running. `ticket` is its request to join the next quorum. If a
+    field is None, its key is deleted. Both keys are attached to the replica's etcd lease.
 
-    The keeper process does the write and answers with `Held`. The write checks the revisions of both keys. A
-    delayed copy of an older request therefore cannot undo a newer one.
+    The keeper process performs the write and answers with `Held`. The write succeeds only if both keys still
+    have the expected revisions. A delayed older write therefore cannot undo a newer one.
     """
 
     record: Record | None
@@ -259,8 +261,8 @@ class Hold(msgspec.Struct, frozen=True):
 class Depart(msgspec.Struct, frozen=True):
     """A request to record this member's exit in etcd.
 
-    One transaction deletes the member key and the member's quorum request, and writes the values in this
-    object. The keeper then revokes the lease and answers `Vanished`.
+    One transaction deletes the member's key and its request for a quorum. The same transaction stores the
+    fields of this object. The keeper process then revokes the member's lease and answers with `Vanished`.
     """
 
     departed: Departed
@@ -323,8 +325,8 @@ class AckControl(msgspec.Struct, frozen=True):
 class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
     """A message that tells the ranks to enter a quorum. `records` holds the addresses of the members.
 
-    The ranks may still be training in an older quorum. They then switch at a commit vote, as soon as all
-    members of the older quorum are ready to switch. See `Quorum.after`.
+    The ranks may still be training in an older quorum. In that case, all members of the older quorum switch
+    together, at the end of the first step in which all of them are ready. See `Quorum.after`.
     """
 
     quorum: Quorum
@@ -359,8 +361,11 @@ class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
 class Leave(msgspec.Struct, frozen=True, tag="leave"):
     """A message that tells the ranks to leave the job.
 
-    `what` is `drain` if an operator asked them to leave at the next step boundary, `evict` if an operator
-    asked them to leave immediately, or `finished` if the other members have finished training.
+    `what` gives the reason:
+
+    * `drain`: an operator asked the ranks to leave after the current step.
+    * `evict`: an operator asked the ranks to leave immediately.
+    * `finished`: the other members have finished training.
     """
 
     what: str

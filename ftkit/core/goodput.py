@@ -28,12 +28,13 @@ CAUSES = {
 _FAILURES, _JOINS, _QUORUM, _CHECKPOINTS, _REPEATED, _PAUSES, _PRODUCTIVE = range(len(CAUSES) + 1)
 
 PAUSE_S, PAUSE_FACTOR = 0.5, 3.0
-"""The thresholds above which the extra time of a slow step counts as a pause.
+"""The two thresholds that decide whether a slow step counts as a pause in training.
 
-The step must take `PAUSE_S` seconds longer than a usual step. It must also take `PAUSE_FACTOR` times as long.
+The step must take `PAUSE_S` seconds longer than a usual step, and also `PAUSE_FACTOR` times as long. Its
+extra time then counts as lost.
 """
 NUM_WORDS = len(CAUSES) + 2
-"""The length of the result of `Ledger.words`."""
+"""The number of integers in which `Ledger.words` encodes the goodput totals for an all-reduce."""
 
 _RECENT = 9
 """The usual duration of a step is the median over this many recent steps."""
@@ -71,9 +72,9 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     run: str = ""
     """A text that identifies the run. It is empty if the run is unknown."""
     end: Literal["", "left", "finished"] = ""
-    """How the replica that stored this record stopped training.
+    """How the replica that stored these totals stopped training, for example `finished`.
 
-    The value is empty if the replica is still running, and also if it has crashed.
+    The value is empty if that replica is still running or has crashed.
     """
 
     def goodput(self, idle_s: float = 0.0) -> Goodput:
@@ -101,9 +102,9 @@ class Disruption(NamedTuple):
     discarded_s: float = 0.0
     """The seconds spent on steps whose results were thrown away."""
     hidden_quorum_s: float = 0.0
-    """The seconds for which a background thread waited for enough replicas to form a quorum.
+    """The seconds that a background thread spent waiting for a new quorum while a step was running.
 
-    This wait happened during a step, so it is also part of that step's measured time.
+    The measured duration of that step includes these seconds.
     """
 
 
@@ -147,8 +148,8 @@ class Ledger:
     ) -> float:
         """Add the time of a successful step to the totals.
 
-        `work_s` is the duration of the step, including waits for data and for peers. Such a wait may really
-        be caused by a fault. So if the step was disrupted or very long, only the duration of a usual step
+        `work_s` is the duration of the step, including waits for data and for peers. A fault can prolong
+        these waits. If the step was disrupted or very long, only the duration of a usual step therefore
         counts as productive.
 
         With LocalSGD or DiLoCo, `step` counts synchronization rounds, and `size` is the number of inner steps
@@ -183,14 +184,11 @@ class Ledger:
         return 0.0 if disruption is None else excess_s
 
     def words(self, rank: int) -> list[int]:
-        """Encode the totals as integers for a MAX all-reduce.
+        """Encode the totals as integers for a MAX all-reduce, which selects one replica's totals.
 
-        The high bits of every integer hold this replica's priority. The all-reduce therefore returns the
-        totals of the replica with the highest priority.
-
-        The priority grows with the number of steps in a row that the replica has taken part in. This is
-        because a replica that missed steps does not know how that time was spent. The lowest `rank` wins a
-        tie.
+        The replica that has taken part in the most consecutive steps should win, because it knows best how
+        the time was spent. The high bits of every integer therefore hold a priority that grows with that
+        count. The lowest `rank` wins a tie.
         """
         if not self.is_open:
             return [0] * NUM_WORDS

@@ -1,11 +1,11 @@
 """Decide whether a replica group hangs, which means that it makes no progress while its peers wait for it.
 
-A slow phase alone is never a hang, because the phase may be equally slow on all replicas. There must also be
-evidence from a peer, called a complaint (`Member.complaint`): either the peer waited a long time in a quorum
-that then failed, or the peer has continued without this group.
+Slowness alone is not a hang, because all replicas may be equally slow, for example during evaluation. A peer
+must also have been held up (`Member.complaint`). Either the peer waited a long time in a quorum that then
+failed, or the peer has continued without this group.
 
-A hung group is first excluded from the quorum, and can rejoin by healing. The group is killed only if it
-still makes no progress after the exclusion. The module does no I/O, and the caller passes in the time.
+A hung group is first excluded from the quorum. If it recovers, it copies a peer's state and rejoins. If it
+still makes no progress, it is killed. The module does no I/O, and the caller passes in the time.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from enum import Enum
 from typing import NamedTuple
 
 PATIENCE = 0.75
-"""The fraction of a collective's timeout after which a wait for peers counts as long.
+"""A wait for peers counts as long once it exceeds this fraction of the collective's timeout.
 
-The value is below 1 because members start waiting at different times, and the first member to time out ends
-the wait for all members.
+The fraction is below 1 because most members never reach the full timeout. The first member that times out
+ends the wait for all of them.
 """
 
 

@@ -1,6 +1,6 @@
-"""Derive a member's role in a quorum: its rank, which members heal, and which members are the sources.
+"""Compute a replica's rank in a quorum, and which replicas send or receive the training state.
 
-The module is pure: every member computes the same plan from the same quorum and the same versions.
+The module has no side effects. Every replica computes the same plan from the same inputs.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     healing: tuple[str, ...]
     """The ids of the replicas that must receive the newest state."""
     heals: bool
-    """Whether this member is in `healing`."""
+    """Whether this replica must receive the newest training state from its peers."""
     drifted: tuple[str, ...] = ()
     """The replicas whose training state turned out to be wrong.
 
@@ -48,13 +48,12 @@ def plan(
 ) -> Plan:
     """Compute the rank of `replica_id` in `quorum`, and which members send or receive the training state.
 
-    `versions` holds the current state version of each member, in the order of `quorum.seats`. The default is
-    the versions that the quorum records. With `init_sync`, members that start together receive the initial
-    state of the first member.
+    `versions` holds each member's current state version, in rank order. It defaults to the versions that are
+    stored in `quorum`. With `init_sync`, members that start together copy the first member's initial state.
 
-    `new` names the members that have not trained since they started. A new member can have the highest
-    version because it has loaded a checkpoint. A checkpoint may lack parts of the live state. The new member
-    therefore heals if the same version is available from a member that has trained.
+    `new` names the members that have not trained since they started. Such a member may have loaded a
+    checkpoint, which can lack parts of the live state. If a peer has reached the same version by training,
+    the new member therefore copies that peer's state.
 
     Raises:
         KeyError: `replica_id` is not a member of the quorum.

@@ -12,7 +12,10 @@ from ftkit.core.seen import Seen
 
 
 def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, frozen: bool) -> str | None:
-    """Return the reason why this member must decline a new quorum that includes it, or None to accept."""
+    """Return why this replica must decline a quorum that lists it as a member, or None to accept.
+
+    For example, the quorum may already be aborted, or one of its members may be dead.
+    """
     seat = seen.seat(replica_id)
     if frozen:
         return "it is frozen"
@@ -29,9 +32,9 @@ def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, fro
 def is_superseded(quorum: Quorum, newest: Quorum | None, *, goes_on: bool) -> bool:
     """Return whether the quorum `newest` has replaced `quorum`.
 
-    `newest` may have been planned in advance, while the members kept training in `quorum`. In that case,
-    `quorum` is replaced only when the members switch to `newest`. `goes_on` says whether this member takes
-    part in that switch.
+    A newer quorum normally replaces an older one at once. The exception is a successor that was prepared
+    while the members keep training in `quorum`. If this replica will switch to that successor (`goes_on`), it
+    stays in `quorum` until the switch, so the result is False.
     """
     if newest is None or newest.id <= quorum.id:
         return False
@@ -43,8 +46,9 @@ def end_of(
 ) -> str | None:
     """Return the reason why `quorum` has ended, or None if it has not.
 
-    `quorum` is the quorum that the ranks are in or are about to enter, and `following` is its planned
-    successor. A member that is not part of `following` may leave without ending `quorum`.
+    `quorum` is the quorum that the ranks are in or are about to enter. `following` is the successor that has
+    been prepared for it. The exit of a member does not end `quorum` if `following` already excludes that
+    member.
     """
     newest = seen.quorum
     if newest is not None and is_superseded(
@@ -61,10 +65,10 @@ def end_of(
 
 
 def is_over(seen: Seen, abort: Abort) -> bool:
-    """Return whether it is no longer necessary to write `abort` to etcd.
+    """Return whether announcing a quorum's failure in etcd (the key `abort`) has become unnecessary.
 
-    The write is unnecessary if etcd already holds an abort for the same quorum or a later quorum. The write
-    is also unnecessary if the members have moved on to a newer quorum.
+    That is the case if etcd already announces the failure of the same or a later quorum. It is also the case
+    if the members have moved on to a newer quorum.
     """
     newest, stands = seen.quorum, seen.abort
     gone_on = newest is not None and newest.id > abort.epoch and not 0 < newest.after <= abort.epoch
@@ -79,9 +83,9 @@ def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
 
 
 def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
-    """Return whether etcd has lost the quorum `last`, and other replicas have since restarted the job.
+    """Return whether other replicas have restarted the job after etcd lost its data.
 
-    The restarted job's quorum may have the same id as `last`.
+    `last` is the last quorum that this replica knows. A quorum of the restarted job may have the same id.
     """
     newest = seen.quorum
     if last is None or newest is None or newest.id > last.id or seen.is_current(last):
@@ -90,13 +94,13 @@ def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
 
 
 def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
-    """Return whether the job has finished while this group was away.
+    """Return whether this replica group should exit because the job finished without it.
 
     Without this check, a late group would repeat all training alone, and might overwrite the result.
 
-    The answer is False if the group can join a live member that is still training or has reached the final
-    step. The answer is also False if the group was in the job's last quorum. Such a group has missed at most
-    the last commit vote, and continues to the end of its script.
+    The result is False if a live member is still training or holds the final state, because the group can
+    join that member. The result is also False if the group was in the job's last quorum. Such a group has
+    missed at most one step, so it runs its script to the end.
     """
     finished = seen.finished
     if finished is None or want.version.step > finished.version.step:
@@ -116,7 +120,11 @@ def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
 
 
 def final_step(seen: Seen, run: Run) -> int | None:
-    """Return the step at which the job finished, or None if a waiting member may still train (I11)."""
+    """Return the step at which this run of the job finished, or None if training may continue.
+
+    Training may continue even after one replica has reported the end, if a waiting member has more steps to
+    run (invariant I11).
+    """
     finished = seen.finished
     if finished is None or not run.has_ended(finished):
         return None
@@ -132,9 +140,9 @@ def final_step(seen: Seen, run: Run) -> int | None:
 def _may_train_on(ticket: Ticket, finished: Finished, run: Run) -> bool:
     """Return whether a member may keep training although another member has reported the end of the job.
 
-    Replicas can disagree about the end, because a replica that joined late may count its loop iterations
-    differently. The replica that has trained longer then decides where the job ends. Two replicas that have
-    trained equally long may still have different amounts of data. The replica with more data then continues.
+    Replicas can disagree about where training ends, because a replica that joined late may count its loop
+    iterations differently. The replica that has trained longer decides. If both have trained equally long,
+    the replica that still has data continues.
     """
     step, final = ticket.version.step, finished.version.step
     if step > final:
@@ -145,6 +153,9 @@ def _may_train_on(ticket: Ticket, finished: Finished, run: Run) -> bool:
 
 
 def suspects(seen: Seen, replica_id: str, quorum: Quorum) -> tuple[str, ...]:
-    """Return the other members of a quorum whose keys are missing. They may still be alive (I7)."""
+    """Return the peers in `quorum` whose etcd keys are missing.
+
+    These peers may have lost only their connection to etcd, and may still be training (invariant I7).
+    """
     doubtful = [seat for seat in seen.in_doubt(quorum) if seat.replica_id != replica_id]
     return tuple(seat.replica_id for seat in doubtful if not is_live(seen, seat))

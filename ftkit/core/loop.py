@@ -1,9 +1,11 @@
-"""Track whether all members are at the same step of a loop iteration that has several optimizer steps.
+"""Keep the replicas aligned in a training loop that steps several optimizers per iteration.
 
-A script may step one optimizer after another, as in a GAN. When a quorum fails, some members may be inside a
-step while other members have not begun that step. The members inside the step would move on to the next
-optimizer, and the replicas would then average gradients of different parameters. To prevent that, members
-that are in the middle of an iteration run to its end without committing any step.
+For example, a GAN steps the discriminator and then the generator. A failure can interrupt one replica in the
+discriminator's step before another replica has begun that step. The first replica then moves on to the
+generator, while the second is still at the discriminator. They would average gradients of different
+parameters.
+
+To prevent that, a replica in the middle of an iteration finishes the iteration without committing a step.
 """
 
 from __future__ import annotations
@@ -20,19 +22,22 @@ class Loop:
 
     def __init__(self) -> None:
         self.place = 0
-        """The index of the current or next step in the loop iteration. Joining replicas begin at index 0."""
+        """The index of the current or next optimizer step within one iteration of the training loop.
+
+        A replica that joins the job begins at index 0.
+        """
         self.astray = False
         """Whether the peers are at a different optimizer step of the loop iteration than this rank.
 
         If so, this rank commits nothing until the next iteration.
         """
         self.is_ahead = False
-        """Whether this rank has to wait for another rank of its replica group.
+        """Whether this rank must wait for another rank of its replica group to get out of a failed step.
 
-        The other rank is still inside a step that has failed. This rank has not begun a step.
+        This happens if the failure occurred after the other rank began the step, but before this rank did.
         """
         self._has_begun = False
-        """Whether the step with the index `place` has begun, even if that step has already failed."""
+        """Whether the current optimizer step has begun. The value stays True if that step fails."""
         self.has_top = False
         """Whether it is known which optimizer step comes first in an iteration of the training loop.
 
@@ -71,13 +76,16 @@ class Loop:
         self.astray = last != -first and (self.place > 0 or self._has_begun)
 
     def group_status(self) -> list[int]:
-        """Encode this rank's loop status for a MAX all-reduce within the group; see `apply_group_status`."""
+        """Encode this rank's position in the training loop as integers, to share it within its group.
+
+        The caller combines the integers with a MAX all-reduce, and passes the result to `apply_group_status`.
+        """
         return [int(self.astray), int(self._has_begun)]
 
     def apply_group_status(self, words: Sequence[int]) -> None:
-        """Adopt the replica group's combined loop status, so that all its ranks run the same steps.
+        """Adopt the combined loop status of the replica group, so that all its ranks run the same steps.
 
-        The ranks must stay in step because they share collectives, such as those of FSDP.
+        Ranks that ran different steps would deadlock in the group's own collectives, such as those of FSDP.
         """
         astray, has_begun = words
         self.astray, self.is_ahead = bool(astray), has_begun > self._has_begun

@@ -51,9 +51,9 @@ class Member:
         self.record: Record | None = None
         self.running: Quorum | None = None
         self.inside = False
-        """Whether the ranks have entered the quorum `running`.
+        """Whether the ranks have entered the quorum that is stored in `self.running`.
 
-        If false, the ranks are joining, and are waiting for the other members to switch to that quorum.
+        The value is False while they are joining the job and wait for their peers to switch to that quorum.
         """
         self.first_version: Version | None = None
         """The version of the training state after the first committed step in the current quorum.
@@ -61,14 +61,14 @@ class Member:
         All members of the quorum are known to have reached this version. The value is None before that step.
         """
         self.following: Quorum | None = None
-        """The next quorum, if it was prepared while the ranks kept training in the current one.
+        """The next quorum, if one has been prepared while the ranks keep training in the current quorum.
 
-        The ranks report a switch only afterwards, so they may already be in the next quorum.
+        The ranks may have entered it already, because they report a switch only afterwards.
         """
         self._planned: dict[int, Quorum] = {}
-        """All successors of `running` that were offered to the ranks, by quorum id.
+        """Every quorum that was offered to the ranks as the successor of the current quorum, by id.
 
-        The ranks may enter one of them just before a newer one replaces it as `following`.
+        Older offers are kept because the ranks may accept one just before a newer offer reaches them.
         """
         self._entered: ev.Entered | None = None
         self.want: ev.Want | None = None
@@ -81,10 +81,10 @@ class Member:
         self._waited_in = 0
         """The id of the newest quorum in which a rank of this group waited a long time for its peers."""
         self._yields = 0.0
-        """The time until which this member must not restart the job alone, or 0 if there is no such limit.
+        """The time until which this replica must not restart the job alone, or 0 if it need not wait.
 
-        The limit applies after this member was suspended. Other members may have kept training during the
-        suspension (I9).
+        A replica waits like this after it was suspended, because its peers may have trained further in the
+        meantime (invariant I9).
         """
         self._is_past = False
         """Whether the other replicas have restarted the job without this replica.
@@ -98,9 +98,9 @@ class Member:
         self._abort: Abort | None = None
         self._proposing = Proposing(replica_id, policy)
         self._over: dict[int, bool] = {}
-        """The recent quorums whose end has been announced to the ranks, by quorum id.
+        """Maps the id of each recently ended quorum to whether the peers continued without this replica.
 
-        A value is True if the other replicas continued without this replica.
+        A quorum is added when the ranks are told of its end.
         """
         self._failed: ev.Failed | None = None
         """The last failure of a quorum that a rank has reported."""
@@ -117,8 +117,8 @@ class Member:
     def handle(self, *events: ev.Event, now: float) -> list[ev.Effect]:
         """Handle a batch of events, and return the actions (effects) that the caller must now perform.
 
-        Each event updates the data of one member, whereas choosing the actions examines all members. That
-        choice is made once per call, so batching events saves time in a large job.
+        Batching saves time in a large job. Applying one event is cheap, but choosing the actions examines all
+        members, and that happens only once per call.
         """
         for event in events:
             self._absorb(event, now)
@@ -170,14 +170,14 @@ class Member:
             self.seen.restart_clocks(now)
 
     def wake_at(self) -> float | None:
-        """Return the time at which a `Tick` is needed even if nothing else happens."""
+        """Return the time of the next deadline. The caller must send a `Tick` event at that time."""
         return self._wake
 
     def complaint(self) -> int:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0.
 
-        Two kinds of quorum count as evidence. One is a quorum that failed after another member had waited a
-        long time. The other is a quorum that was formed without this group.
+        Hang detection uses this value as evidence. A quorum counts if it failed after a peer had waited a
+        long time, or if it was formed without this group.
         """
         last, abort = self.last_quorum, self.seen.abort
         if last is None or (self.leaving and not self.was_asked):
@@ -236,11 +236,11 @@ class Member:
     def _renew_ticket(self) -> None:
         """Create this member's request (ticket) for a new quorum.
 
-        The request asks for a quorum id above all ids that this member has seen. From the requested id, the
-        other members also learn which ids are already taken.
+        The request asks for a quorum id above all ids that this member has seen. This also tells the other
+        members which ids are taken.
 
-        The id of an aborted quorum counts as taken. A dying replica may write its abort after etcd has lost
-        its data, and that abort would end every quorum with a lower id.
+        The id in an abort notice counts as taken too. Such a notice ends all quorums up to its id, and a
+        dying replica may write one even after etcd has lost the quorum itself.
         """
         aborted = 0 if self.seen.abort is None else self.seen.abort.epoch
         want = self.want or ev.Want(version=self.first_version or FRESH)
@@ -262,9 +262,9 @@ class Member:
         self._hold_anew()
 
     def _end_quorum(self, why: str, *, waited: bool = False) -> None:
-        """Abort the quorum that the ranks are in, and its planned successor, for all their members.
+        """Abort the current quorum for all of its members, along with any successor prepared for it.
 
-        A replica that is still waiting to join aborts nothing. The other members continue without it.
+        Do nothing if this replica is still waiting to join. The other members can continue without it.
         """
         if self.running is not None and self.inside:
             self._leave_in_error((self.following or self.running).id, why, waited=waited)
@@ -334,8 +334,9 @@ class Member:
     def _emit(self, slot: str, effect: ev.Effect, *, once: bool = False) -> None:
         """Add an action, such as an etcd write, to the list that the caller will perform.
 
-        An action that was requested recently is skipped until its retry is due. `slot` names the kind of
-        action. `once` turns retries off. Messages to the ranks use `once`, because they cannot get lost.
+        If the same action was requested recently, it is skipped until a retry is due. `slot` names the kind
+        of action. With `once`, the action is never retried. That suits messages to the ranks, which cannot
+        get lost.
         """
         if self._repeat.due(slot, effect, self._now, once=once):
             self._out.append(effect)
@@ -358,7 +359,7 @@ class Member:
     # -- from one quorum to the next ----------------------------------------------------------------
 
     def _take_quorum(self) -> None:
-        """Offer a new quorum to the ranks, or decline it if it cannot work for this member."""
+        """Handle the newest quorum in etcd: tell the ranks to enter it, or decline it if it is unusable."""
         quorum = self.seen.quorum
         if quorum is None or self.silent:  # with a stale view its first step would fail
             return
@@ -413,11 +414,10 @@ class Member:
         self._offer(quorum)
 
     def _knows_all(self, quorum: Quorum) -> bool:
-        """Return whether the etcd entries of all members of `quorum` have been received.
+        """Return whether the addresses of all members of `quorum` have arrived from etcd.
 
-        The entries hold the addresses that the ranks connect to. They can arrive later than the quorum
-        itself. If an entry stays missing for too long, a replica that is waiting for a quorum declines this
-        one.
+        The addresses can arrive later than the quorum itself. If one is missing for too long, a replica that
+        is waiting for a quorum declines `quorum`.
         """
         unknown = [s.replica_id for s in self.seen.in_doubt(quorum) if not is_live(self.seen, s)]
         if not unknown:
@@ -441,9 +441,9 @@ class Member:
         self._repeat.clear("hold")
 
     def _yield(self) -> None:
-        """Abandon this member's quorum and state if other members have restarted the job (I9).
+        """Discard this replica's quorum and training state if its peers have restarted the job without it.
 
-        Such a restart can happen after etcd has lost this member's quorum.
+        Such a restart can happen after etcd has lost its data (invariant I9).
         """
         if 0 < self._yields < math.inf:
             self._sleep_until(self._yields)
@@ -461,9 +461,9 @@ class Member:
             self._renew_ticket()
 
     def _restore_quorum(self) -> bool:
-        """Write this member's last quorum to etcd again if etcd has lost its data (I8).
+        """Write this replica's last quorum to etcd again if etcd has lost its data (invariant I8).
 
-        Nothing is written if that quorum may be obsolete (I9).
+        Write nothing if the peers may have moved on to a newer quorum (invariant I9).
         """
         last, seen = self.last_quorum, self.seen.quorum
         if last is None or self._yields or self._is_past or (seen is not None and seen.id > last.id):
@@ -514,9 +514,9 @@ class Member:
             self._out.append(ev.Suspects(quorum.id, missing))
 
     def _at_work(self) -> AtWork | None:
-        """Return the running quorum and the state version after its first step.
+        """Return the quorum that is training, and a state version that all of its members have reached.
 
-        The result is None unless all members of that quorum are training.
+        Return None before the quorum's first committed step, and after the quorum has ended.
         """
         if self.running is None or self.first_version is None or self.running.id in self._over:
             return None
@@ -554,11 +554,10 @@ class Member:
             self._emit("waiting", ev.Waiting(reason), once=True)
 
     def _missing_abort(self) -> Abort | None:
-        """Return the abort record that this member must still write to etcd, or None.
+        """Return the notice of a quorum's failure that this replica has yet to write to etcd, or None.
 
-        The record announces the end of a quorum that this member has left. The result is also None while the
-        cached etcd keys may be stale. Other members may then have restarted the job and reused the quorum id
-        (I9).
+        No notice is written while the cached etcd keys may be stale. Other replicas may have restarted the
+        job and reused the quorum id, so the notice could abort their quorum (invariant I9).
         """
         if self._abort is None or self.silent or self._is_past or is_over(self.seen, self._abort):
             return None

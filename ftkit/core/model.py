@@ -1,4 +1,4 @@
-"""Define the values that members, keepers and proposers exchange.
+"""Define the data that replicas exchange, such as quorums, state versions and join requests.
 
 The module holds pure data, with no clock, I/O or threads. Every value is frozen. Values that are stored in
 etcd are encoded as JSON by `msgspec`. Unknown fields are ignored, so that other versions of ftkit can read
@@ -22,14 +22,18 @@ remain readable.
 """
 
 ANY_SHAPE = "[?]"
-"""In `JobConfig.layout`, the shape of a lazy parameter that is not initialized yet. It matches any shape."""
+"""The placeholder for the shape of an uninitialized lazy parameter. It matches any shape.
+
+The placeholder appears in the list of the model's parameters, `JobConfig.layout`.
+"""
 
 
 class Version(NamedTuple):
     """The identifier of a training state.
 
-    A version consists of a quorum id (`epoch`) and a step count. The id belongs to the quorum that committed
-    the last step. Versions are compared as tuples, with the quorum id first (I4).
+    A version is a pair of a quorum id and a step count. The field `epoch` holds the id of the quorum that
+    committed the last step. A higher quorum id always means a newer state, and the step count only breaks
+    ties (invariant I4).
     """
 
     epoch: int
@@ -75,25 +79,28 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     reason: str = ""
     restored: bool = False
-    """Whether a member wrote this quorum back after etcd had lost its data (I8).
+    """Whether this quorum is a copy that a member wrote back after etcd lost its data (invariant I8).
 
-    The id is raised by one if another quorum has taken the original id. etcd may also have lost later
-    quorums, so the next quorum takes its id from the clock (I9).
+    If another quorum has taken the original id, the copy's id is higher by one.
+
+    etcd may have lost later quorums too. The next quorum therefore derives its id from the clock, so that no
+    id is reused (invariant I9).
     """
     after: int = 0
-    """The id of the preceding quorum if this quorum was planned in advance, and otherwise 0.
+    """The id of the quorum in which the members keep training while this one is prepared, or 0.
 
-    With a planned quorum, the members keep training in the preceding quorum, and switch at a commit vote. The
-    value is 0 if all members had already left their previous quorum and were waiting for a new one.
+    The members switch from that quorum to this one together, at the end of a step. The value is 0 if all
+    members had stopped training and were waiting for a new quorum.
     """
     finished_at: int | None = None
     """The job's final step, if the job had finished before this quorum formed.
 
-    Such a quorum commits nothing (I11). It only lets its members reach the end of their scripts.
+    Such a quorum commits no steps (invariant I11). It exists only so that its members can run their scripts
+    to the end.
     """
 
     def newest(self) -> Version:
-        """Return the version that at least one member had reached when the quorum was formed."""
+        """Return the newest state version that any member had when the quorum was formed."""
         return max(seat.version for seat in self.seats)
 
     def seat(self, replica_id: str) -> Seat | None:
@@ -114,17 +121,17 @@ _TIME_ZERO = 1_735_689_600
 
 
 def number_by_time(unix_s: float) -> int:
-    """Derive a quorum id from the clock.
+    """Return a quorum id that is higher than all earlier ids of the job, by deriving it from the clock.
 
-    The id is higher than all earlier ids of the job, even if those ids are unknown. A job that resumes from a
-    checkpoint with an empty etcd would otherwise reuse ids (I9). The id counts tenths of a second, and no job
-    sustains a rate of ten new quorums per second.
+    This is needed when the earlier ids are unknown, for example when a job resumes from a checkpoint with an
+    empty etcd (invariant I9). The id counts tenths of a second. That is enough because no job keeps forming
+    ten quorums per second.
     """
     return int(10 * (unix_s - _TIME_ZERO))
 
 
 def newest_quorums(by_quorum: Mapping[int, T]) -> dict[int, T]:
-    """Keep only the entries of the newest few quorums, whose ids may be far apart."""
+    """Return a copy of a dict keyed by quorum id, with only the entries of the four highest ids."""
     return {number: by_quorum[number] for number in sorted(by_quorum)[-4:]}
 
 
@@ -140,9 +147,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str = ""
     pid: int = 0
     rendezvous: str = ""
-    """The address (host:port#key) of the store that this member offers for the rendezvous."""
+    """The address (host:port#key) of this replica's store, through which a quorum's members can connect."""
     transports: tuple[str, ...] = ()
-    """The transport address of each rank of the group."""
+    """For each rank of the group, the address from which peers can download its training state."""
     fingerprint: str = ""
     """A hash of the names, shapes and dtypes of the model's parameters; empty if unknown."""
     cut: str = ""
@@ -157,10 +164,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A member's request to enter a quorum whose id is at least `epoch`, stored at `tickets/<replica_id>`.
+    """A replica's request to join a new quorum, stored in etcd at `tickets/<replica_id>`.
 
-    With this request, the member promises that it has left all quorums with lower ids and will never vote in
-    them again. A member that is `leaving` is the exception: it keeps training until a quorum without it has
+    The new quorum's id must be at least `epoch`. The request is also a promise: the replica has left all
+    older quorums and will never commit a step in them.
+
+    A request with `leaving` makes no such promise. That replica keeps training until a quorum without it has
     formed.
     """
 
@@ -171,25 +180,26 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     leaving: bool = False
     shrink_only: bool = False
     salvages: bool = False
-    """Whether a background thread sent this request in order to finish a step after a peer failed.
+    """Whether the replica wants the new quorum in order to finish a step that a peer's failure interrupted.
 
-    The training script may then still be computing, and not be waiting for the quorum yet.
+    A background thread sends such a request. The training script may still be computing, so it is not
+    necessarily waiting yet.
     """
     few_will_do: bool = False
     """Whether the member accepts a quorum with fewer than `min_replicas` members.
 
-    New replicas can join only at a certain point of the training loop. The member accepts a smaller quorum
-    until it reaches that point. The smaller quorum commits no steps.
+    This is needed when a failure occurs in the middle of a loop iteration, where new replicas cannot join.
+    The smaller quorum commits no steps. It only lets the member run on to the point where they can join.
     """
     unreached: tuple[str, ...] = ()
-    """The live members whose hosts this member could not reach when the last quorum failed to connect."""
+    """The live peers that this replica could not reach during its last failed attempt to connect."""
     stood_still: bool = False
     """Whether this replica was suspended for a long time, for example by SIGSTOP.
 
     The other replicas may have kept training in the meantime. This replica's state may therefore be outdated.
     """
     trains_since: int | None = None
-    """The step at which this replica's unbroken stretch of training began.
+    """The step since which this replica has trained without missing a step.
 
     For example, the value is 500 for a replica that joined the job at step 500. The value is None if the
     replica has not trained yet.
@@ -225,9 +235,9 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str = ""
     version: Version = FRESH
     earlier: str = ""
-    """An earlier incarnation of the same replica, which is dead but is still listed in the current quorum.
+    """The id of an earlier start of this replica, if the current quorum still lists that start.
 
-    An incarnation identifies one start of a replica.
+    The notice proves that this earlier process has exited too.
     """
 
     def proves(self, incarnation: str) -> bool:
@@ -250,7 +260,7 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     training: int = 0
     trains_since: int = 0
-    """The step at which the replica that wrote this record began its unbroken stretch of training.
+    """The step since which the replica that wrote this record had trained without missing a step.
 
     For example, the value is 500 for a replica that joined the job at step 500.
     """
@@ -264,18 +274,18 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     id: str = ""
-    """An id that is the same for all members of a run, also after a restart; empty if none is known."""
+    """The id of the launch, or "" if it is unknown. All replicas share it, and keep it after a restart."""
     launched: float = 0.0
     """The Unix time at which the process's `ftkit launch` started, or 0; used only if `id` is empty."""
     training: int = 0
     """The zero-based index of the current training, for a script that runs several trainings in sequence.
 
-    If a process is in a later training, it was present when the earlier trainings finished.
+    A process with index 2, for example, has already seen the trainings 0 and 1 finish.
     """
 
     @property
     def is_told(self) -> bool:
-        """Whether a launcher or the user has identified the run."""
+        """Whether this launch can be told apart from others, because it has an id or a start time."""
         return bool(self.id or self.launched)
 
     def has_ended(self, finished: Finished) -> bool:
@@ -303,25 +313,28 @@ class Control(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of `config`: the settings that all members of a job must share."""
+    """The settings that all replicas of a job must agree on. They are stored in the etcd key `config`."""
 
     schema: int = 1
-    """The protocol version (`SCHEMA`) of the first member. Releases with version 1 did not store it."""
+    """The protocol version (`SCHEMA`) of the replica that created the job.
+
+    Releases with protocol version 1 did not store this field.
+    """
     min_replicas: int = 1
     max_replicas: int = 0
     expected_replicas: int = 0
     start_timeout: float = 60.0
-    """The first member's `start_timeout`, stored only for display in `ftkit status`.
+    """The `start_timeout` of the replica that created the job. Only `ftkit status` reads it.
 
-    The same holds for `expected_replicas`. Members may have different values for these two settings.
+    Unlike the other settings here, `start_timeout` and `expected_replicas` may differ between replicas.
     """
     group_world_size: int = 1
     """The number of ranks of each group; 0 if the groups may have different numbers."""
     outage_grace: float = 60.0
     takeover_after: float = 90.0
-    """The seconds to wait before replacing members that vanished but are not known to be dead.
+    """The seconds to wait before replacing replicas that have vanished from etcd but may be alive.
 
-    Each member relies on all other members to wait this long (I3).
+    All replicas must use the same value. Otherwise two sets of replicas could train at once (invariant I3).
     """
     digest_every: int = 0
     checkpoints: bool = False
@@ -344,7 +357,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum size of a quorum, or 0 for no limit. Replicas above the limit wait as spares."""
     expected_replicas: int = 0
     start_timeout: float = 60.0
-    """The first quorum of a run waits this long for `expected_replicas` members (I12)."""
+    """How long the first quorum of a run waits for `expected_replicas` replicas (invariant I12)."""
     join_timeout: float = 60.0
     gather_window: float = 0.1
     takeover_after: float = 90.0

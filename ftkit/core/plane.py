@@ -1,8 +1,9 @@
 """Determine which ranks all-reduce together across replica groups. Such a set of ranks is called a plane.
 
-A plane usually consists of one rank from each group, all with the same group rank. If the groups shard the
-model differently, a rank has no counterpart in the other groups, so all ranks of all groups form a single
-plane. The module does no I/O, and every rank derives the same planes from the same quorum and member records.
+Usually, rank i of each group all-reduces with rank i of the other groups. That does not work if the groups
+shard the model differently. All ranks of all groups then form a single plane.
+
+The module does no I/O, and every rank computes the same planes.
 """
 
 from __future__ import annotations

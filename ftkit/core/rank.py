@@ -1,8 +1,8 @@
 """Decide what one rank of a replica group does next, such as joining a quorum, healing or voting.
 
 The module has no clock, I/O or threads. A `Rank` is in one `Phase`, which names the next action. The caller
-performs that action and reports the result. The caller is the training thread, the simulation, or a
-background thread that finishes the current step in a new quorum after a peer has died.
+performs that action and reports the result. The caller is usually the training thread. After a peer has died,
+a background thread may take over to finish the current step. The simulation is a caller too.
 
 All ranks of a group move through the phases together. They exchange their status before each phase
 (`group_status`, `apply_group_status`) and after each commit vote (`count`, `conclude`).
@@ -28,27 +28,24 @@ This lets the other members continue without losing a step.
 """
 
 ALL_LEAVE = 1 << 60
-"""A special value with which a replica says in the commit vote that it wants to leave the job.
+"""The value that a replica sends in the commit vote, instead of the next quorum's id, in order to leave.
 
-The value takes the place of the next quorum's id. If all replicas send it, they can all leave at once.
+If all replicas send this value, they all leave the job at once.
 """
 
 SERVES_AGAIN = 100
-"""How many steps a replica waits before it lets new replicas join again.
-
-The wait begins when sending the training state to a new replica has failed.
-"""
+"""For how many steps a replica refuses new replicas after it has failed to send its state to one."""
 
 OTHERS = 3
-"""A multiplier for `max_retries`, which limits how many failures in a row a rank tolerates.
+"""How many times more failures a rank tolerates in total than failures that it has caused itself.
 
-A rank tolerates `max_retries` failures that it caused itself. It tolerates `OTHERS * max_retries` failures in
-total. Beyond either limit, the rank gives up. Failures that are clearly the fault of one peer do not count
-(I13).
+A rank gives up after more than `max_retries` failures of its own in a row. It also gives up after more than
+`OTHERS * max_retries` failures of any origin in a row. Failures that one peer has clearly caused do not count
+(invariant I13).
 """
 
 FINISHED = "finished"
-"""The reason to leave when the job has finished."""
+"""The reason for leaving that a rank reports when training is complete."""
 
 _NEW = -1
 """The integer that stands for `trains_since=None` in all-reduces. None means "has not trained yet"."""
@@ -85,10 +82,10 @@ class Rank:
         digest_every: int = 0,
         patience_s: float = math.inf,
     ) -> None:
-        """Start outside of any quorum, with a model that has just been built.
+        """Start without a quorum, and with an untrained model.
 
-        The members compare their states every `digest_every` steps; 0 means never. A step that has
-        run for `patience_s` when its quorum fails counts as slow, and not as faulty.
+        The replicas compare their state hashes every `digest_every` steps; 0 means never. If a quorum fails
+        after a step has run for `patience_s` seconds, the failure is blamed on slowness and not on an error.
         """
         self.replica_id = replica_id
         self._min_replicas = min_replicas
@@ -99,7 +96,7 @@ class Rank:
         self.phase = Phase.OUT
         self.version = FRESH
         self.trains_since: int | None = None
-        """The step at which this rank's unbroken stretch of training began.
+        """The step since which this rank has trained without missing a step.
 
         For example, the value is 500 for a rank that joined the job at step 500. The value is None before the
         rank's first quorum.
@@ -116,7 +113,7 @@ class Rank:
         late.
         """
         self.holds_result = False
-        """Whether the job has finished, and this rank was present at its last step."""
+        """Whether training is complete and this rank has the final training state."""
         self.quorum: Quorum | None = None
         self.following: Quorum | None = None
         """The planned next quorum. The members enter it at the first commit vote where all are ready."""
@@ -134,18 +131,17 @@ class Rank:
         self.left_out = False
         """Whether the other members have continued without this group."""
         self.resumes = False
-        """Whether this rank is trying to finish a step that a failure has interrupted.
+        """Whether this rank is trying to finish a step that a peer's failure has interrupted.
 
-        The rank keeps its gradients and moves to a new quorum. It then repeats the all-reduce there.
+        The rank keeps its gradients, and repeats their all-reduce in a new quorum.
         """
         self.leaving = ""
         """The reason why this group is leaving; empty if it is not."""
         self.loop = Loop()
         self.joins = False
-        """Whether this rank is a newcomer that is waiting for the other replicas.
+        """Whether this rank is joining the job, and is waiting for its peers to finish their current step.
 
-        Those replicas are still training in their previous quorum. They switch to the new quorum at the end
-        of a step.
+        The peers are still training in their previous quorum, and switch to the new quorum between two steps.
         """
         self.planned = False
         """Whether this replica group is leaving the job in an orderly way.
@@ -159,15 +155,15 @@ class Rank:
         such a time does not count as a failure.
         """
         self.question = 0
-        """The sequence number of a collective that this rank must repeat, or 0 if there is none.
+        """The sequence number of a failed collective that this rank must repeat, or 0 if there is none.
 
-        The collective ran between two steps, and failed because a peer died.
+        This concerns only collectives that run between two steps. They fail if a peer dies.
         """
         self.all_ask = False
-        """Whether all replicas have to repeat the same collective.
+        """Whether all replicas were interrupted in the same collective, so that they can repeat it together.
 
-        A collective between two steps fails if a peer dies. At the next rendezvous, the replicas compare
-        which collective each of them was in.
+        A collective between two steps fails if a peer dies. When the survivors reconnect, they compare which
+        collective each of them was in.
         """
         self._serves_from = 0
         """The first step at which replicas may join again, after this member failed to send its state."""
@@ -188,11 +184,10 @@ class Rank:
         successor of quorum 7. If the rank has already left quorum 7, it does not accept quorum 8.
         """
         self._void = 0
-        """The highest quorum id that this rank must not enter any more.
+        """This rank must not enter any quorum with an id up to this value.
 
-        The ranks of a replica group receive a new quorum at slightly different times. One rank may have
-        entered and left a quorum before another rank hears of it. The late rank must then skip that quorum
-        too.
+        The ranks of a replica group learn of a new quorum at slightly different times. A fast rank may enter
+        and leave a quorum before a slow rank learns of it. The slow rank must then skip that quorum.
         """
         self._next: Quorum | None = None
         """The quorum that this rank has voted to enter."""
@@ -211,10 +206,10 @@ class Rank:
     def fail(
         self, why: str, *, quorum_id: int = 0, own: bool = False, left_out: bool = False, waited: bool = False
     ) -> bool:
-        """Record that a quorum has failed, and return whether that is new information.
+        """Record that a quorum has failed. Return False if this is not new information.
 
-        A `quorum_id` of 0 means the current quorum. `own` means that this rank is the cause, and `waited`
-        means that it had waited long for its peers.
+        A `quorum_id` of 0 means the current quorum. Pass `own=True` if this rank caused the failure. Pass
+        `waited=True` if this rank had been waiting a long time for its peers.
         """
         self._over = newest_quorums({**self._over, quorum_id: why or "it failed"})
         if self.following is not None and quorum_id == self.following.id:
@@ -229,12 +224,12 @@ class Rank:
         return True
 
     def leave(self, why: str, now: float) -> None:
-        """Record that this group is leaving the job, at the next commit vote if possible."""
+        """Record that this replica group wants to leave the job, preferably at the end of the next step."""
         if not self.leaving:
             self.leaving, self._leaving_since = why, now
 
     def offer(self, quorum: Quorum) -> bool:
-        """Accept a quorum that the keeper offers unless it is outdated, and return True if accepted."""
+        """Accept a newly formed quorum and return True. Return False if the quorum is already outdated."""
         if self.quorum is None:
             if 0 < quorum.after <= self._left and not self._must_begin_anew(quorum):
                 return False  # it was planned to follow a quorum that has since failed
@@ -249,10 +244,10 @@ class Rank:
         return True
 
     def must_meet(self, following: Quorum) -> bool:
-        """Return whether a failure to connect to the next quorum must also end the current quorum.
+        """Return whether the next quorum, `following`, consists only of current members.
 
-        `following` is the next quorum. The answer is True if it contains only current members. The answer is
-        False if it adds new replicas. Training then goes on, and the new replicas ask to join again.
+        The answer decides what happens if connecting to `following` fails. If it is True, the current quorum
+        ends too. If it is False, training continues, and the new replicas ask to join again.
         """
         inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
         return all(seat[:2] in inside for seat in following.seats)
@@ -265,7 +260,10 @@ class Rank:
         self.left_out = self.joins = self.has_waited = False
 
     def _must_begin_anew(self, quorum: Quorum) -> bool:
-        """Return whether this member must discard its state because other replicas restarted the job (I9)."""
+        """Return whether the peers have restarted the job, which makes this rank's state obsolete.
+
+        See invariant I9.
+        """
         seat = quorum.seat(self.replica_id)
         return seat is not None and seat.version == BROKEN < self.version
 
@@ -357,9 +355,10 @@ class Rank:
         self.error, self.phase = "", Phase.OUT
 
     def _count_discarded_step(self) -> None:
-        """Count a step that was attempted after the job finished, and leave after too many such steps.
+        """Count a step that the script attempted after training had finished.
 
-        This lets a script complete an inner loop, but keeps the script from looping forever.
+        Such steps are discarded. A few are tolerated, so that the script can complete an inner loop. After
+        too many, the rank leaves the job, so that the script cannot loop forever.
         """
         self._failures += 1
         if self._failures > OTHERS * self._max_retries:
@@ -374,12 +373,12 @@ class Rank:
             self.gave_up = f"a step failed {self._failures} times in a row: {self.failed}"
 
     def _is_fault_of_peer(self) -> bool:
-        """Return whether this member is up to date and one particular peer caused the failure (I13).
+        """Return whether a peer is to blame for the last failure, so that it is not counted as a retry.
 
-        A peer is the cause if it is slow, hangs, has died, was restarted or could not heal.
+        A peer is to blame if it was slow, hung, died, restarted or could not receive the state (invariant
+        I13). This rank must itself have the newest state.
 
-        The result is false if the failure repeats among the same healthy members. An example is a bug in the
-        training script.
+        No peer is blamed if a failure repeats among the same healthy replicas, as with a bug in the script.
         """
         assert self.quorum is not None, "a quorum has failed"
         seats, newest = self.quorum.seats, self.quorum.newest()
@@ -458,18 +457,18 @@ class Rank:
     def _reach(self, step: int) -> None:
         """Record that this rank now holds the state of `step`.
 
-        A rank that was only one step behind has missed just the commit vote. That step does not count as
-        skipped in `trains_since`.
+        If the rank has skipped steps, `trains_since` restarts at `step`. Catching up by a single step is not
+        a skip: the rank computed that step and only missed the result of its commit vote.
         """
         if self.trains_since is None or step > self._last_step + 1:
             self.trains_since = step
         self._last_step = step
 
     def _compare_with_writer(self, made: Plan, writer_since: int) -> None:
-        """Decide whether this member has trained longer than the member that writes the checkpoints.
+        """Record whether this replica has trained for longer than the replica that writes the checkpoints.
 
-        If so, this member must also report the end of the job. The writing member joined later, and may train
-        past the end.
+        The writer normally reports the end of the job. A writer that joined late may train past the end, so a
+        replica that has trained for longer must report the end too.
         """
         assert self.quorum is not None, "the rendezvous has succeeded"
         if self.quorum.seats[0].replica_id in made.healing:
@@ -478,9 +477,9 @@ class Rank:
         self.outlasts_writer = made.replica_rank > 0 and since is not None and since < writer_since
 
     def _check_finished(self, made: Plan) -> None:
-        """Leave at once if the job has finished and no member of the quorum has the final state.
+        """Leave at once if training has finished and no replica in this quorum has the final state.
 
-        The script might otherwise save an outdated state as its result.
+        If the script continued, it might save an outdated model as its result.
         """
         assert self.quorum is not None, "the rendezvous has succeeded"
         final = self.quorum.finished_at
@@ -503,7 +502,7 @@ class Rank:
 
     @property
     def _is_in_the_middle(self) -> bool:
-        """Whether this member is in the middle of a loop iteration, where no replica can join."""
+        """Whether this rank is in the middle of a loop iteration, where new replicas cannot join."""
         return self.loop.place > 0 or self.question > 0
 
     def could_not_serve(self) -> None:
@@ -519,7 +518,10 @@ class Rank:
 
     @property
     def lacks_members(self) -> bool:
-        """Whether the quorum has too few members for a step, and more members could join now."""
+        """Whether this rank should wait for more replicas, because the quorum is below `min_replicas`.
+
+        The value is False in the middle of a loop iteration, because no replica can join there.
+        """
         too_few = self.quorum is not None and len(self.quorum.seats) < self._min_replicas
         return too_few and not self._is_in_the_middle
 
@@ -531,7 +533,7 @@ class Rank:
         return self.trains_since is not None or not self.plan.heals  # a checkpoint is not the live state
 
     def holding(self, digest: int) -> list[int]:
-        """Return the integers with which this replica shares the hash of its training state.
+        """Encode this replica's state hash as integers, so that the replicas can compare their states.
 
         `digest` is the hash of the whole replica group's state. A replica that is behind sends zeros instead.
         The caller combines the integers with a MAX all-reduce, and passes the result to `compared`.
@@ -569,7 +571,7 @@ class Rank:
         self.drift.healed(self.plan, self.replica_id)
 
     def resume(self, version: Version) -> None:
-        """Record that this rank starts from a checkpoint. The caller must end the quorum."""
+        """Record that this rank has loaded a checkpoint. The caller must then end the current quorum."""
         self.version, self.trains_since, self._resumed = version, None, True
 
     def healed(self) -> None:
@@ -579,10 +581,10 @@ class Rank:
     # -- a step --------------------------------------------------------------------------------------
 
     def rest(self) -> None:
-        """Record that the members are synchronized, and now train locally (LocalSGD or DiLoCo).
+        """Record that the replicas now train independently until their next synchronization.
 
-        If the state still has the version of a newly built model, the state gets a new version. Otherwise a
-        later initial synchronization could overwrite this member's local training.
+        This happens with LocalSGD and DiLoCo. A state that is still marked as untrained gets a new version
+        here. Otherwise ftkit could later mistake it for initial weights, and overwrite it with a peer's.
         """
         assert self.quorum is not None, "the rank has joined a quorum"
         self.rests = True
@@ -591,7 +593,11 @@ class Rank:
             self.version = Version(self.quorum.id, 0)
 
     def begin(self) -> None:
-        """Begin a step. If the peers are at another step of the loop, stay in the phase `READY`."""
+        """Begin a training step.
+
+        The step does not begin if the peers are at a different optimizer of the training loop. The phase then
+        stays `READY`.
+        """
         assert self.phase is Phase.READY, self.phase
         self.rests = False
         self.loop.begin()
@@ -602,7 +608,10 @@ class Rank:
         self.resumes = False
 
     def compares(self, *, finite: bool = True) -> bool:
-        """Return whether this step's commit vote compares state hashes; see `Drift.votes`."""
+        """Return whether the replicas compare their state hashes at the end of this step.
+
+        See `Drift.votes`.
+        """
         return self.plan is not None and self.drift.votes(self.version.step, self.plan, finite=finite)
 
     def ballot(self, *, ok: bool, ready: Quorum | None, digest: int = 0, taken: int = 0) -> list[int]:
@@ -623,10 +632,13 @@ class Rank:
         )
 
     def count(self, reduced: Sequence[int] | None) -> list[int]:
-        """Evaluate the all-reduced commit vote, and encode the result for an all-reduce within the group.
+        """Evaluate the replicas' vote on whether to commit the step, and return the result as integers.
 
-        `reduced` is None if the vote's all-reduce failed on this rank. Other members may have committed the
-        step nevertheless. Pass the element-wise maximum of the group's results to `conclude`.
+        `reduced` holds the all-reduced votes. It is None if that all-reduce failed on this rank, although it
+        may have succeeded on other replicas.
+
+        The ranks of the group must agree on the result. Combine their return values with a MAX all-reduce,
+        and pass the outcome to `conclude`.
         """
         assert self.quorum is not None, "there was a vote"
         if reduced is None:
@@ -676,7 +688,10 @@ class Rank:
         self._go_on()
 
     def _go_on(self) -> None:
-        """Enter the next quorum if all members have voted for it."""
+        """After a step, switch to the next quorum if all replicas have agreed to do so.
+
+        If this replica is not part of the next quorum, it leaves the job.
+        """
         following, self._next = self._next, None
         self.phase = Phase.READY
         if following is None and not self.all_leave:

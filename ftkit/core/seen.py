@@ -27,9 +27,9 @@ The keys may arrive later than the quorum, because etcd watches can lag.
 """
 
 ENTER_S = 0.05
-"""How many seconds a joining replica waits before it gives up on a quorum that was just replaced.
+"""How many seconds a joining replica keeps waiting in a quorum that a newer quorum has replaced.
 
-The other replicas may be switching to that quorum at this very moment. The short wait lets them arrive.
+Its peers may be entering the older quorum at that very moment, and the wait gives them time to arrive.
 """
 
 
@@ -52,9 +52,10 @@ class Seen(View):
     _last: dict[str, str] = field(default_factory=dict)
     """The last known incarnation of each member. An incarnation identifies one start of a replica."""
     _past: set[tuple[str, str]] = field(default_factory=set)
-    """The starts of replicas that are known to be over, as pairs of replica id and start id (incarnation).
+    """The replica processes that are known to have exited, as (replica id, incarnation) pairs.
 
-    A pair is added when the replica shows up in etcd with a new start id.
+    An incarnation is an id that changes with each restart. When a replica appears in etcd with a new
+    incarnation, its previous incarnation is added here.
     """
     _seats: dict[str, Seat] = field(default_factory=dict)
     """The members' entries in the current quorum, by replica id."""
@@ -147,11 +148,10 @@ class Seen(View):
         (self.behind.add if empty and self._is_behind(name) else self.behind.discard)(name)
 
     def _is_behind(self, name: str) -> bool:
-        """Return whether the cached key of a member may be older than the member's entry in the quorum.
+        """Return whether the cached etcd key of the replica `name` may be from before its last restart.
 
-        The key and the entry then refer to different starts (incarnations) of the replica. This can happen
-        because the etcd watches lag independently. The quorum may arrive before the key of a restarted
-        replica.
+        Quorums and replica keys arrive through separate etcd watches. A quorum that lists the restarted
+        replica can therefore arrive before the replica's new key.
         """
         return (
             name in self.members
@@ -160,14 +160,14 @@ class Seen(View):
         )
 
     def is_complete(self) -> bool:
-        """Return whether the current quorum and the member keys have been listed."""
+        """Return whether both the current quorum and the list of members have been read from etcd."""
         return {"epoch", "members"} <= self.listed
 
     def note_own(self, ticket: Ticket, now: float) -> None:
-        """Add this member's own quorum request (ticket) to the cache before etcd has stored the request.
+        """Add this replica's own request for a quorum to the cache, without waiting for etcd to store it.
 
-        The writes of the request could all be lost. Without the cached request, this member could then
-        propose a quorum that excludes itself, even as the only holder of the newest state.
+        The write to etcd can fail. If the request were missing from the cache, this replica could propose a
+        quorum that excludes itself. That would lose the newest state if no other replica had it.
         """
         if self.tickets.get(ticket.replica_id) != ticket:
             self.tickets[ticket.replica_id] = ticket
@@ -193,31 +193,31 @@ class Seen(View):
         return self._seats.get(replica_id)
 
     def is_current(self, quorum: Quorum) -> bool:
-        """Return whether `quorum` is the current quorum, or has the same member entries."""
+        """Return whether `quorum` is the current quorum, or has exactly the same member list."""
         return quorum is self.quorum or (self.quorum is not None and quorum.seats == self.quorum.seats)
 
     def records(self, quorum: Quorum) -> dict[str, Record]:
-        """Return the records of a quorum's members, which must all be live."""
+        """Return the etcd entries of a quorum's members, by replica id. All members must be alive."""
         members = self.members
         if len(members) == len(quorum.seats):
             return dict(members)
         return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
 
     def earlier(self, name: str, incarnation: str) -> str:
-        """Return the previous incarnation of the replica `name`, if the current quorum still lists it.
+        """Return the id under which the quorum still lists a replica that has since restarted, or "".
 
-        An incarnation identifies one start of a replica. The result is "" unless the replica's etcd key shows
-        `incarnation` and the quorum lists a different incarnation.
+        Each start of a replica has its own id, called an incarnation. `incarnation` is the id of the new
+        start. The result is also "" if the replica's etcd key does not show that id.
         """
         own, seat = self.members.get(name), self._seats.get(name)
         holds = own is not None and own.incarnation == incarnation
         return seat.incarnation if holds and seat is not None and seat.incarnation != incarnation else ""
 
     def in_doubt(self, quorum: Quorum) -> list[Seat]:
-        """Return the members of `quorum` that the caller should check for being missing or dead.
+        """Return the members of `quorum` that may be missing or dead, in rank order.
 
-        For the current quorum, the cache already knows the few candidates. For any other quorum, all members
-        are returned. The result is in rank order.
+        The caller checks only these members, which saves time in a large job. The cache tracks candidates
+        only for the current quorum. For any other quorum, all members are returned.
         """
         if not self.is_current(quorum):
             return list(quorum.seats)

@@ -24,10 +24,11 @@ from ftkit.core.model import Seat
 WINDOW = 8
 """The minimum number of steps in a window. Each replica reports its timings once per window."""
 SLOWER, LEAST_S, LEAST_COST = 0.1, 0.001, 0.02
-"""The three thresholds that a replica's delay per step must all reach before the replica counts as slow.
+"""The three thresholds for a straggler. A replica's delay per step must reach all of them.
 
-`SLOWER` is a fraction of the time that a typical replica spends on loading data and computing. `LEAST_S` is
-in seconds. `LEAST_COST` is a fraction of the duration of the whole step.
+* `SLOWER`: a fraction of the time that a typical replica spends on loading data and computing.
+* `LEAST_S`: a number of seconds.
+* `LEAST_COST`: a fraction of the duration of the whole step.
 """
 SLOTS = 64
 """The maximum number of replicas whose timings fit into one all-reduce.
@@ -37,10 +38,9 @@ into the same slot, and the highest values win.
 """
 
 _RECENT, _STEADY = 6, 4
-"""The parameters of the test for a replica that is slow all the time.
+"""A replica is a straggler if it was steadily slow in `_STEADY` of the last `_RECENT` windows.
 
-The test looks at the last `_RECENT` windows of steps. A replica is a straggler if nearly all its steps were
-slow in at least `_STEADY` of these windows.
+A window is a short run of steps. "Steadily slow" means that nearly all steps of the window were slow.
 """
 _POOLED, _SPREADS, _LENIENCE = (5, 6, 12, 24), 1.8, 1.25
 """The parameters of the test for a slow replica on a noisy host.
@@ -112,11 +112,11 @@ class Summary(NamedTuple):
     """
 
     low: float
-    """The time of a fast step. In a window of eight steps, this is the second shortest time."""
+    """The duration of one of the replica's faster steps. Of eight steps, this is the second fastest."""
     high: float
-    """The time of a slow step. In a window of eight steps, this is the third longest time.
+    """The duration of one of the replica's slower steps. Of eight steps, this is the third slowest.
 
-    Noise makes steps longer, so more outliers are dropped here than for `low`.
+    Two outliers are ignored here, but only one for `low`, because noise tends to make steps slower.
     """
     mean: float
     data: float
@@ -139,8 +139,8 @@ class Window(NamedTuple):
     typical: Summary
     """The timings of a typical replica, against which the others are compared.
 
-    Each field is computed separately. The highest value among the replicas is dropped, and the lower median
-    of the rest is taken.
+    Each field is a median over the replicas, computed after dropping the highest value. If there are two
+    middle values, the lower one is used.
     """
     means: list[float]
     """The `Summary.mean` of all replicas, in ascending order."""
@@ -150,7 +150,7 @@ class Window(NamedTuple):
     """Whether any replica objects to removing stragglers from the job at this time."""
 
     def is_delay(self, delay_s: float) -> bool:
-        """Return whether a replica that is `delay_s` slower than a typical one is slow enough to count."""
+        """Return whether a delay of `delay_s` seconds per step is large enough to indicate a straggler."""
         return delay_s >= max(SLOWER * self.typical.low, LEAST_S, LEAST_COST * self.step_s)
 
     def delay_s(self, member: Member) -> float:
@@ -167,18 +167,15 @@ class Window(NamedTuple):
         return 0.0 if own is None else _above_others(own.middle, self.middles)
 
     def is_suspect(self, member: Member) -> bool:
-        """Return whether `member` was slow enough in this window to deserve a closer look.
-
-        Half the delay that is required of a straggler is enough.
-        """
+        """Return whether `member` was delayed by at least half the threshold for a straggler."""
         delay_s = max(self.delay_s(member), self.usual_delay_s(member))
         return self.is_delay(2 * delay_s) or self.is_steadily_slow(member)
 
     def is_steadily_slow(self, member: Member) -> bool:
         """Return whether even the fast steps of `member` took longer than a typical replica's slow ones.
 
-        The test uses order statistics, so it assumes nothing about the distribution of the noise. For a
-        replica of normal speed, it returns True in 2 to 4 % of the windows, however much the step times vary.
+        Comparing fast with slow steps requires no assumption about the noise. A replica of normal speed
+        passes this test by chance in 2 to 4 % of the windows, however much the step times vary.
         """
         low = self.summaries.get(member, self.typical).low
         return low > self.typical.high and self.is_delay(low - self.typical.low)
@@ -267,7 +264,7 @@ class Detector:
     def __init__(self) -> None:
         self.named: dict[Member, Straggler] = {}
         self.holds_up = True
-        """Whether a slow replica makes the others wait. It does not in asynchronous local training."""
+        """Whether a slow replica makes its peers wait. This is False for asynchronous LocalSGD and DiLoCo."""
         self._windows: deque[Window] = deque(maxlen=_BURSTS[-1][0])
 
     def keep(self, seats: Sequence[Seat]) -> None:
@@ -296,8 +293,8 @@ class Detector:
     def measure(self, member: Member, stragglers: Sequence[Member]) -> Straggler:
         """Compute how slow `member` is, how much time it costs the job, and why it is slow.
 
-        The result is based on the recent windows in which `member` was slow. The cost is measured against the
-        slowest replica that is not in `stragglers`.
+        The result is based on the recent windows of steps in which `member` was slow. The cost is the time
+        that the job would save if `member` were as fast as the slowest replica outside `stragglers`.
         """
         recent = [w for w in list(self._windows)[-_RECENT:] if member in w.summaries]
         slowdowns, costs, data_shares = [], [], []
@@ -353,23 +350,23 @@ def _has_recovered(member: Member, recent: Sequence[Window]) -> bool:
 class DrainPolicy:
     """Decides when to remove (drain) the slowest replicas, because the job would be faster without them.
 
-    Every replica runs this policy on the same timings, which were all measured since the last change of
-    membership. All replicas therefore reach the same decision in the same step. A replica may know of a
-    reason against draining that the others do not know. It then sends a veto along with its timings.
+    All replicas reach the same decision in the same step, because they run this policy on the same timings.
+    Only timings since the last membership change are used. If only one replica knows of a reason against a
+    removal, that replica sends a veto along with its timings.
     """
 
     def __init__(self) -> None:
         self._candidates: list[Member] = []
         self._num_windows, self._seconds = 0, 0.0
-        """For how many windows and seconds the removal of `_candidates` has looked worthwhile."""
+        """How long the removal of the slowest replicas has looked worthwhile, in windows and in seconds."""
         self._drained: set[str] = set()
         self._trial: list[float] = []
         """The mean step time of each window since slow replicas were last removed."""
         self._break_even_s: float | None = None
-        """The step time at which the job trains as many samples per second as before the last removal.
+        """The step time that the job must beat for the last removal of slow replicas to have paid off.
 
-        The removal was a success if the steps are now shorter than this. The value is None if no removal is
-        waiting to be checked.
+        At this step time, the smaller job trains as many samples per second as before the removal. The value
+        is None if no removal is being evaluated.
         """
         self._leavers: list[Member] = []
         self.has_failed = False
@@ -382,8 +379,11 @@ class DrainPolicy:
     def objects(self) -> bool:
         """Whether this replica vetoes the removal of slow replicas.
 
-        It does so if a candidate has been removed once before. It also does so if the previous removal has
-        not been checked yet, or did not speed up the job.
+        The replica vetoes in three cases:
+
+        * One of the slow replicas has been removed once before.
+        * The effect of the previous removal has not been measured yet.
+        * The previous removal did not speed up the job.
         """
         again = bool(self._drained) and any(name in self._drained for name, _ in self._candidates)
         return self.has_failed or again or self._break_even_s is not None
@@ -424,7 +424,8 @@ class DrainPolicy:
 def _worth_draining(window: Window, spare: int) -> list[Member]:
     """Return the slow replicas whose removal would raise the job's samples per second the most.
 
-    At most `spare` replicas are returned. The list is empty if no removal would gain the factor `GAIN`.
+    At most `spare` replicas are returned. The list is empty if no removal would speed up the job by a factor
+    of at least `GAIN`.
     """
     summaries = window.summaries
     slow = sorted((m for m in summaries if window.is_delay(window.delay_s(m))), key=window.delay_s)[::-1]

@@ -32,12 +32,12 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, taken: int = 0) -> list[int]:
     """Encode one member's commit vote as integers, to be combined over all members by a MAX all-reduce.
 
-    Values are also included with the opposite sign. The all-reduce thus yields both the maximum and the
-    minimum, and so reveals any disagreement.
+    Values are sent twice, once negated. A single MAX all-reduce then yields both their maximum and their
+    minimum, which differ if the members disagree.
 
     `next` is the id of the quorum that this member is ready to enter, or else the current quorum's id.
-    `taken` identifies the samples of the step. `digest` is a hash of the state before the step, and is given
-    only in steps that compare states.
+    `taken` identifies the samples of the step. `digest` is a hash of the state before the step. It is given
+    only in steps in which the members compare their states.
     """
     return [int(not ok), next, -next, step, -step, quorum_id, -quorum_id, digest, -digest, taken, -taken]
 
