@@ -81,10 +81,10 @@ def _files(paths: Iterable[Path]) -> Iterator[tuple[Path, str]]:
 
 
 def _journal_texts(path: Path, name: str) -> tuple[list[bytes], bool]:
-    """Read a file, and return a list with the JSON text of each line, together with a flag.
+    """Read a file, and return the JSON text of each line and whether the file is a pure journal.
 
-    The flag is True for a pure journal. The flag is False if the file also holds other program output. Each
-    line of other output becomes empty bytes, so that the line numbers stay correct.
+    A file that also holds other program output is not pure. Each line of such output is returned as empty
+    bytes, so that the line numbers stay correct.
     """
     texts = list(_raw_lines(path))
     parts = [_journal_part(text) for text in texts]

@@ -1,8 +1,9 @@
-"""Build a picture of a run from its journals, the JSON logs that the trainers write.
+"""Reconstruct what happened in a run from its journals, the JSON logs that the trainers write.
 
 The resulting history lists the processes, quorums and committed steps. Lines can be added while the job is
-still running. This module only answers queries; the checks in `oracle/` decide whether the run was correct. A
-"life" is the lifetime of one process.
+still running. The checks in `oracle/` use the history to decide whether the run was correct.
+
+In this module, a "life" is the lifetime of one process.
 """
 
 from __future__ import annotations
@@ -41,17 +42,19 @@ class Life:
 
     @property
     def end(self) -> Line | None:
-        """The line that a trainer logs as it exits. None if there is none, for example after SIGKILL."""
+        """The last log line of a trainer that exited by itself, or None, for example after SIGKILL."""
         return next((line for line in reversed(self.lines) if line.type == "end"), None)
 
     @property
     def checkpoint(self) -> Version | None:
         """The state version (quorum id and step) of the checkpoint that this process loaded, or None.
 
-        For a checkpoint in `checkpoint_dir`, the step comes from the event `resumed`. Otherwise the version
-        normally comes from the `start` line of the journal. If that line has no version, the checkpoint is
-        assumed to be from the step before the first commit of this process. That assumption is not made if
-        the process received its state from other replicas.
+        Three sources are tried in order:
+
+        1. The event `resumed`, which ftkit logs when it loads a checkpoint from `checkpoint_dir`.
+        2. The version in the process's `start` line.
+        3. The step before the process's first commit. This guess is not made if the process received its
+           state from a peer.
         """
         resumed = next((line for line in self.lines if line.kind == "resumed"), None)
         if resumed is not None and self.commits:
@@ -163,9 +166,9 @@ class History:
         return self._last.get((replica, 0))
 
     def last_commits(self, replica: str) -> list[Line | None]:
-        """Return one entry per rank of a replica group: the log line of that rank's latest commit.
+        """Return the log line of the latest committed step for each rank of a replica group.
 
-        The entry is None if the rank has not committed yet. A group that has logged nothing gives `[None]`.
+        A rank that has not committed a step yet gives None. A group that has logged nothing gives `[None]`.
         """
         return [self._last.get(key) for key in self._of if key[0] == replica] or [None]
 
@@ -201,9 +204,8 @@ class History:
     def lineage(self) -> list[Line]:
         """Return one journal line for each committed step that contributed to the final model.
 
-        The result of a committed step can be lost, and a later quorum then repeats the step. Such lost steps
-        are left out. A single step is lost if all replicas that knew of the commit have died. Many steps are
-        lost if the job resumes from a checkpoint.
+        A committed step is omitted if its result was lost and a later quorum repeated it. This happens when
+        the job resumes from a checkpoint. It also happens if all replicas that knew of the commit have died.
         """
         found: list[Line] = []
         for line in sorted(self.commits_of_all, key=lambda line: (line.epoch, line.step)):

@@ -74,10 +74,11 @@ def environment(settings: Mapping[str, object]) -> dict[str, str]:
 class Launch:
     """A running `ftkit launch` process. As a context manager, this object stops the launcher on exit.
 
-    The launcher dies when the calling process dies, and leaves no children behind (see `ftkit.launcher`). The
-    launcher receives only the given settings. Settings in the user's environment are ignored, because they
-    belong to a different job. `wrap` is a command prefix that runs the launcher elsewhere, such as in a
-    network namespace.
+    The launcher and its children exit when the calling process dies (see `ftkit.launcher`). The launcher
+    receives only the given settings. Settings in the user's environment are ignored, because they belong to a
+    different job.
+
+    `wrap` is a command prefix that runs the launcher elsewhere, such as in a network namespace.
     """
 
     def __init__(
@@ -150,8 +151,8 @@ class Setup:
     takes_orders: bool = True
     """Whether faults can be injected in the middle of a step, such as during the backward pass.
 
-    If True, the script runs under the wrapper `ftkit.lab.faults.inside`. If False, the script runs directly.
-    A broken script can then fail early, before torch is imported.
+    If True, the script runs under the wrapper `ftkit.lab.faults.inside`, which imports torch first. If False,
+    the script runs directly, so a broken script fails sooner.
     """
     groups: int = 3
     ranks: int | tuple[int, ...] = 1
@@ -190,9 +191,9 @@ class LocalJob:
             folder.mkdir(parents=True, exist_ok=True)
         self.orders = Orders(setup.folder / "orders")
         self.waiting: set[str] = set()
-        """The replica groups that have been asked to inject a fault into themselves, but have not yet.
+        """The replica groups with a pending request to inject a fault into themselves.
 
-        A trainer acts on such a request only in the requested phase of a step (see `faults.orders`).
+        A request stays pending until the trainer reaches the requested phase of a step (see `faults.orders`).
         """
         self.history = History()
         self.lasting = Lasting()

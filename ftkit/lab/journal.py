@@ -26,10 +26,7 @@ class DataPlace(msgspec.Struct, frozen=True, kw_only=True):
 
     position: int = 0
     holes: tuple[tuple[int, int], ...] = ()
-    """The gaps in the samples that were trained on.
-
-    Each gap is a (start, end) range that lies before `position`, but has not been trained on yet.
-    """
+    """The samples before `position` that have not been trained on yet, as (start, end) ranges."""
     length: int = 0
     """The number of samples in the dataset, or 0 if it was not logged."""
     shuffle: bool = True
@@ -71,14 +68,14 @@ class Line(msgspec.Struct, kw_only=True):
     bytes: int = 0
     seconds: float = 0.0
     learnt: float = 0.0
-    """A count of the optimizer steps that this replica's own model reflects.
+    """The number of optimizer steps that have gone into this replica's own model.
 
-    Only LocalSGD and DiLoCo log this count. It includes steps that have not been shared with peers yet.
+    Only LocalSGD and DiLoCo log this number. It includes steps that have not been shared with peers yet.
     """
     shared: float = 0.0
-    """A count of the optimizer steps that the averaged model of all replicas reflects.
+    """The number of optimizer steps that have gone into the averaged model of all replicas.
 
-    Only LocalSGD and DiLoCo log this count. `learnt - shared` is the number of steps not yet synchronized.
+    Only LocalSGD and DiLoCo log this number. `learnt - shared` is the number of steps not yet synchronized.
     """
     training: int = 0
     """The number of samples in the training set."""
@@ -92,7 +89,7 @@ class Line(msgspec.Struct, kw_only=True):
 
     @property
     def state(self) -> Version:
-        """Identifies the training state that this line is about, by quorum id and step.
+        """The version (quorum id and step) of the training state that this log line describes.
 
         The value is meaningful only for committed `step` lines, `hash` lines and `end` lines. A negative
         quorum id marks an invalid state.
@@ -104,7 +101,7 @@ class Line(msgspec.Struct, kw_only=True):
 
 
 TOLD = frozenset({"start", "draw", "inner", "step", "event", "hash", "eval", "end"})
-"""The types of the lines that a trainer writes."""
+"""The values of `Line.type` for the log lines that a trainer writes."""
 HARM = frozenset({"fault", "over"})
 """The values of `Line.type` that the fault injector writes.
 
@@ -164,10 +161,10 @@ class Reader:
         return found
 
     def _forgive(self) -> None:
-        """Treat a parse error in the last line as harmless, by changing the line's type to `TORN`.
+        """Mark an unparsable last line as cut short (`TORN`), so that it does not count as corruption.
 
-        A process that is killed while writing leaves half a line behind. This method is therefore called when
-        the writer has restarted or the run has ended.
+        A process that is killed while writing leaves half a line behind. Call this method once the writer is
+        known to be gone: after its restart, or at the end of the run.
         """
         if self._last.type == UNREADABLE:
             self._last.type = TORN

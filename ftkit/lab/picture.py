@@ -70,8 +70,8 @@ def paces(times: Sequence[float], num: int) -> list[float]:
 def presence(steps: Sequence[Line], replica: str, resumes: Sequence[float] = ()) -> list[tuple[float, float]]:
     """Return the (start, end) periods during which a replica was contributing to training.
 
-    The chart draws each period as a bar. A gap between two bars shows when the replica was absent. `resumes`
-    holds the times at which the job resumed from a checkpoint. All replicas were absent before those times.
+    The chart draws each period as a bar, so a gap between two bars shows an absence. `resumes` holds the
+    times at which the job resumed from a checkpoint. Each resume also starts a new bar.
     """
     spans: list[tuple[float, float]] = []
     for before, after in itertools.pairwise(steps):

@@ -19,9 +19,9 @@ from ftkit.lab.journal import Line
 from ftkit.lab.processes import keepers_of
 
 ETCD = "etcd"
-"""A stand-in for the name of the targeted replica, for faults that have no single target.
+"""The name that is used as a fault's target if the fault hits etcd or all replica groups.
 
-Such faults hit etcd or all groups. The simulated host that runs etcd and its proxies also has this name.
+The simulated host that runs etcd and its proxies has this name too.
 """
 GAUGE_EVERY_S = 5.0
 
@@ -77,7 +77,7 @@ class ChaosJob(LocalJob):
             self.start_again(name)
 
     def start_again(self, name: str) -> None:
-        """Start a group that reaches etcd through its own proxy."""
+        """Start or restart a replica group, and connect it to etcd through the group's own proxy."""
         if self._machines is None:
             self.launch(name, self._ways[name].urls)
         else:

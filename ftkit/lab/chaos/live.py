@@ -34,7 +34,10 @@ STEADY_S = 1.0
 Most faults wait for that recovery before they are injected.
 """
 PENDING_S = 30.0
-"""How many seconds a fault that waits for its phase, such as a save, may hold up faults of other kinds."""
+"""How many seconds other kinds of faults wait for a requested fault that has not happened yet.
+
+A requested fault happens only when the trainer reaches a given phase, such as saving a checkpoint.
+"""
 
 
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,7 +55,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
     processes have been verified.
     """
     epoch: Quorum = Quorum(id=0, seats=())
-    """The current quorum. An id of 0 means that there is none."""
+    """The current quorum, which is the set of replicas that train together. Its id is 0 if there is none."""
     committed: frozenset[object] = frozenset()
     """The replicas that have committed a step in the current quorum.
 
@@ -175,17 +178,18 @@ class Live:
     roster: Roster = field(default_factory=Roster)
     lasting: Lasting = field(default_factory=Lasting)
     trouble: str = ""
-    """A failure description, which the `Breakable` interface requires.
+    """An error description for the `Breakable` interface.
 
-    It is always empty here, because the program that started the job handles the job's failures.
+    It is always empty, because the program that started the job is responsible for the job's failures.
     """
     withdrawn: list[Fault] = field(default_factory=list)
     """The requested faults that never happened, because the trainer did not reach their phase in time."""
     _settled: tuple[int, float] = (0, 0.0)
     _requests: dict[str, _Request] = field(default_factory=dict)
-    """The requested faults by replica id, until the replica has left the job.
+    """The faults that trainers were asked to inject into themselves, by replica id.
 
-    A replica that hangs stays in the quorum for a while, but must not count as one that keeps training.
+    An entry is kept until its replica has left the job. This prevents a hung replica, which stays in the
+    quorum for a while, from being counted as healthy.
     """
 
     def look(self) -> Roster:

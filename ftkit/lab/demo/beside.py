@@ -1,8 +1,7 @@
 """Train a plain data parallel baseline, whose loss the demo compares with the loss of DiLoCo.
 
-The baseline trains for the same number of steps. Averaging the gradients of several replicas gives the same
-result as one replica that trains on the samples of all replicas. The baseline therefore runs in a single
-process, without etcd and without waiting for peers, which is much faster.
+The baseline trains for as many steps as the demo. It runs in a single process that trains on the samples of
+all replicas. That gives the same result as averaging their gradients, and is much faster.
 """
 
 from __future__ import annotations

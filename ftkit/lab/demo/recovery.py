@@ -35,7 +35,8 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
 class Return(msgspec.Struct, frozen=True, kw_only=True):
     """The timeline of how a killed or frozen replica rejoined the job.
 
-    Points in time are in milliseconds since the fault. For a frozen replica, they count from SIGCONT instead.
+    Times are in milliseconds. For a killed replica, they count from the kill. For a frozen replica, they
+    count from the SIGCONT that resumed it.
     """
 
     epoch: int
@@ -49,9 +50,9 @@ class Return(msgspec.Struct, frozen=True, kw_only=True):
     pause_ms: dict[str, float]
     """How long each other replica paused when this replica rejoined, in milliseconds.
 
-    A pause runs from the last commit before the rejoin to the first commit after the rejoin. With LocalSGD or
-    DiLoCo, the pause is instead the longest gap between two inner steps around those commits. The same rule
-    applies to `Recovery.pause_ms`.
+    The pause is the time between the two commits that surround the rejoin. With LocalSGD or DiLoCo, replicas
+    keep training between commits, so the pause is the longest gap between two optimizer steps there.
+    `Recovery.pause_ms` is measured in the same way.
     """
 
 
@@ -67,10 +68,9 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     detected_ms: float | None
     """When the first surviving replica noticed the fault and aborted its collectives."""
     aborted_ms: float | None
-    """When the last surviving replica was done with the collectives of the old quorum.
+    """When the last surviving replica stopped waiting for the collectives of the old quorum.
 
-    A replica is done once it has aborted those collectives. A replica is also done if it finished them and
-    requested the next quorum.
+    A replica either aborts those collectives, or completes them and then requests the next quorum.
     """
     epoch_ms: float | None
     """When the first surviving replica learned the membership of the next quorum."""
@@ -85,10 +85,7 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     The stall begins with the last commit in the old quorum. It ends with the first commit in the new quorum.
     """
     repeated_steps: int
-    """How many failed steps had to be retried because of the fault.
-
-    The steps are counted for each surviving replica, and this is the highest count.
-    """
+    """The highest number of steps that any surviving replica had to retry because of the fault."""
     back: Return | None
 
     @property
@@ -220,10 +217,9 @@ def _between(lines: Iterable[Line], since: float, until: float) -> list[Line]:
 
 
 def _across(steps: list[Line], quorum_id: int) -> tuple[Line, Line] | None:
-    """Return the two consecutive commits of a replica that surround the end of quorum `quorum_id`.
+    """Return a replica's last commit up to quorum `quorum_id`, and its first commit in a later quorum.
 
-    The first commit belongs to that quorum or an earlier one. The second commit belongs to a later quorum.
-    Return None if there is no such pair, or if the replica restarted between the two commits.
+    Return None if either commit is missing, or if the replica restarted between them.
     """
     for before, after in itertools.pairwise(steps):
         if before.epoch <= quorum_id < after.epoch:

@@ -30,7 +30,8 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 def proven(name: str, outcome: Outcome) -> Claim:
     """Turn the result of a log check into a line of the demo's final checklist.
 
-    The line is titled `name`. It shows the first violation, or else how much data was checked.
+    The line has the title `name`. For a failed check, it shows the first violation. For a passed check, it
+    shows how much data was examined.
     """
     detail = outcome.violations[0].text if outcome.violations else outcome.looked_at
     return Claim(name=name, ok=outcome.ok, detail=detail)
@@ -51,7 +52,7 @@ def recovered(recoveries: Sequence[Recovery]) -> Claim:
 
 
 def resumed(resume: Resume) -> Claim:
-    """Check that the job continued right after the step of a checkpoint when all groups were killed."""
+    """Check that after all groups were killed, training resumed at the step that follows a checkpoint."""
     name, saved, first = (
         "the job survives the loss of all replicas",
         resume.checkpoint_step,

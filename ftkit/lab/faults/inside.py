@@ -80,7 +80,7 @@ class Saboteur:
         self._tear_checkpoints()
 
     def _tear_checkpoints(self) -> None:
-        """Patch the storage of ftkit's checkpoints, so that a fault leaves a partly written file behind."""
+        """Patch ftkit's checkpoint storage so that a fault can occur in the middle of writing a file."""
         store = Storage.write
 
         def patched(this: Storage, path: str, parts: Sequence[bytes | memoryview], **options: bool) -> None:
@@ -93,10 +93,9 @@ class Saboteur:
         Storage.write = patched  # type: ignore[method-assign,assignment]
 
     def _after(self, owner: object, name: str, phase_of: Callable[..., str]) -> None:
-        """Patch the function `name` of a class or module, so that `self.enter` runs after each call.
+        """Patch the function `name` of a class or module, so that a fault can be injected after each call.
 
-        `phase_of` receives the arguments of the call, and returns the name of the phase to pass to
-        `self.enter`.
+        `phase_of` receives the call's arguments. It returns the name of the phase that the step has reached.
         """
         method: Callable[..., None] = getattr(owner, name)
 
@@ -115,8 +114,8 @@ class Saboteur:
     def _hook_parameters(self, module: torch.nn.Module, *_: object) -> None:
         """Register a gradient hook on each parameter of a module, to detect the backward pass.
 
-        This must happen after the module's forward pass. Before that, an FSDP2 module holds only sharded
-        parameters. Autograd never calls the hooks of sharded parameters.
+        Call this after the module's forward pass. Until then, an FSDP2 module exposes only its sharded
+        parameters, and autograd never calls hooks on those.
         """
         for parameter in module.parameters(recurse=False):
             if id(parameter) not in self._hooked and parameter.requires_grad:
@@ -150,10 +149,9 @@ class Saboteur:
     # -- fault injection --- --------------------------------------------------------------------------
 
     def enter(self, phase: str) -> Order | None:
-        """Inject the fault that was requested for `phase`, which the training step has just reached.
+        """Inject the fault, if any, that was requested for the phase that the step has just reached.
 
-        Return the request (an `Order`), or None if there is none. A request with the action "raise" raises
-        `Injected` instead.
+        Return the request, or None if there is none. If the requested action is "raise", raise `Injected`.
         """
         order = self._orders.take(self._replica, phase)
         if order is not None and order.act == "kill" and order.chance * PHASES[phase]:

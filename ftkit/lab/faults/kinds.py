@@ -8,10 +8,10 @@ from signal import SIGKILL, SIGSTOP, SIGTERM, Signals
 import msgspec
 
 SHORT, LONG, OUTAGE = "short", "long", "outage"
-"""How long a fault lasts.
+"""The possible durations of a fault.
 
-`SHORT` is less than the TTL of an etcd lease, and `LONG` is more. `OUTAGE` lasts until the stopped etcd
-server is restarted.
+A `SHORT` fault ends before an etcd lease expires, and a `LONG` fault ends afterwards. An `OUTAGE` lasts until
+the stopped etcd server is restarted.
 """
 
 
@@ -31,10 +31,10 @@ class Kind(msgspec.Struct, frozen=True):
     * `work`: the computation in a step.
     """
     act: Signals | str
-    """How the fault is caused.
+    """How the fault is caused: either a signal or the name of an action.
 
-    A signal is sent to the target from outside. A string, such as "hang", names an action that the trainer
-    performs on itself (see `orders`).
+    A signal is sent to the target process. An action, such as "hang", is performed by the trainer itself (see
+    the module `orders`).
     """
     phase: str
     """When the trainer injects the fault into itself, for example "backward".
@@ -153,4 +153,7 @@ FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Sign
 These faults only send a signal or revoke an etcd lease, so the job needs no preparation.
 """
 ON_REQUEST = ("hang-in-forward", "hang-in-backward", "hang-in-loader", "hang-in-update", "kill-in-save")
-"""The further faults that `ftkit chaos` can inject if the script runs under `ftkit.lab.faults.inside`."""
+"""The additional faults that `ftkit chaos` can inject into a running job with the trainer's help.
+
+The training script must have been started through the wrapper `ftkit.lab.faults.inside`.
+"""

@@ -50,7 +50,10 @@ The durations are for a small model. The phases whose names are not obvious are:
 
 ACTS = ("kill", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
 _MARKER = "ftkit-orders"
-"""A file in the folder of orders that each trainer keeps open, so that `/proc` shows the folder."""
+"""The name of a file that lets other processes find the folder in which a trainer reads fault requests.
+
+The trainer keeps this file open, so its path is visible in `/proc`.
+"""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,7 +89,7 @@ class Orders:
 
     @classmethod
     def of_process(cls, pid: int) -> Orders | None:
-        """Return the folder in which a process on this host looks for orders, or None if it does not."""
+        """Return the folder in which a local process reads fault requests, or None if it reads none."""
         with contextlib.suppress(OSError):
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(OSError):
@@ -95,7 +98,7 @@ class Orders:
         return None
 
     def announce(self) -> None:
-        """Let `of_process` find this folder for as long as the calling process lives."""
+        """Make this folder discoverable through `/proc` until the calling process exits; see `of_process`."""
         self._folder.mkdir(parents=True, exist_ok=True)
         os.open(self._folder / _MARKER, os.O_CREAT | os.O_RDONLY, 0o600)
 
@@ -112,10 +115,10 @@ class Orders:
         new.replace(self._path(replica))
 
     def take(self, replica: str, phase: str) -> Order | None:
-        """Return the fault that the replica should inject in `phase`, or None if there is none.
+        """Claim and return the fault that was requested for this replica and phase, or return None.
 
-        The request file is renamed, so that only one rank gets the request. That rank must call `done` when
-        it injects the fault.
+        Claiming renames the request file, so that only one rank gets the fault. That rank must call `done`
+        when it injects the fault.
         """
         if not os.access(f"{self._folder}/{replica}.order", os.F_OK):
             # Keep this path fast: it runs in almost every phase of every step, including in benchmarks.
@@ -149,7 +152,7 @@ class Orders:
 
 
 def usual_folder(job: str) -> Path:
-    """Return the default folder for a job's orders, in which only the current user can write."""
+    """Return the default folder for a job's fault requests. Only the current user can write to it."""
     private = Path(tempfile.gettempdir(), f"ftkit-orders-{os.getuid()}")
     private.mkdir(mode=0o700, exist_ok=True)
     if private.lstat().st_uid != os.getuid():
@@ -158,9 +161,9 @@ def usual_folder(job: str) -> Path:
 
 
 def order_for(fault: Fault) -> Order:
-    """Build the `Order` for a planned fault that must happen in the middle of a step.
+    """Convert a planned fault into a request that the trainer carries out on itself.
 
-    The order tells the trainer what to do to itself, and in which phase of the step.
+    The request says what the trainer must do, and in which phase of a step.
     """
     kind = TABLE[fault.kind]
     return Order(act=str(kind.act), phase=kind.phase, chance=fault.chance, lasting=fault.lasting)

@@ -37,10 +37,9 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     For a kill within a step, the number selects the moment of the kill.
     """
     calm: bool = True
-    """Whether this fault waits until the job has recovered from earlier faults.
+    """Whether to delay this fault until all groups are training together again after earlier faults.
 
-    Recovered means that all groups are training together. If False, the fault may hit in the middle of a
-    recovery.
+    If False, the fault may hit in the middle of a recovery.
     """
 
     def __str__(self) -> str:

@@ -36,7 +36,8 @@ Arrivals = asyncio.Queue[tuple[float, bytes]]
 class Weather(msgspec.Struct, frozen=True, kw_only=True):
     """The network faults that a proxy applies, such as latency, a bandwidth limit or a reset.
 
-    The `*_after` fields count the response bytes of each connection, starting when these conditions were set.
+    Fields such as `reset_after` are byte counts. They count each connection's response bytes from the moment
+    at which these faults were set.
     """
 
     delay_s: float = 0.0

@@ -33,9 +33,9 @@ _PIECE = 250_000
 _PIECES = 4 * QUOTA // _PIECE
 
 HARM = {"etcd-restart": EtcdServer.stop, "etcd-wipe": EtcdServer.wipe, "etcd-freeze": EtcdServer.freeze}
-"""How to take an etcd server down, for the faults that do not simply send SIGKILL.
+"""Maps a kind of fault to the `EtcdServer` method that takes the server down.
 
-Each key is a fault kind, and each value is the `EtcdServer` method to call.
+Faults that simply send SIGKILL are not listed.
 """
 
 
@@ -115,8 +115,8 @@ class Servers(EtcdCluster):
     def _fill(self) -> None:
         """Write random data to etcd until its database is full.
 
-        etcd notices its new size only when it next commits to disk, and accepts all writes until then. A
-        write that times out on a busy server is not retried.
+        etcd enforces its size limit only after its next commit to disk, and accepts all writes until then. If
+        a write times out on a busy server, it is not retried.
         """
         with contextlib.suppress(EtcdNoSpace), self.client() as client:
             for number in range(_PIECES):

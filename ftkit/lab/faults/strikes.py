@@ -22,9 +22,9 @@ class Strike(msgspec.Struct, kw_only=True):
     at: float
     text: str
     longest_pause_s: float = 0.0
-    """How long the fault stalled the rest of the job, in seconds.
+    """How long the fault stalled the replica groups that it did not hit, in seconds.
 
-    This is the longest time without a commit in any process outside the targeted replica group.
+    This is the longest time that any of their processes went without committing a step.
     """
 
 
@@ -71,7 +71,7 @@ class Lasting:
 
 
 class Breakable(Protocol):
-    """What `run_faults` needs from a job in order to inject faults into the job.
+    """The interface that a job must implement so that `run_faults` can inject faults into it.
 
     Subclasses of `LocalJob` implement this interface for test jobs. `Live` implements it for a job that is
     already running.

@@ -38,8 +38,8 @@ def no_step_undone(history: History) -> Outcome:
 def all_is_sent_once(history: History) -> Outcome:
     """Check that each synchronization applies the replicas' progress exactly once (invariant L2).
 
-    Each replica contributes some number `n` of inner steps to a synchronization. The replica's weight in the
-    average is also `n`, so that all inner steps count equally. The step counter of the global parameters must
+    The test model contains a step counter, which is averaged like the weights. A replica that took `n` inner
+    steps advances its counter by `n`, and has the weight `n` in the average. The averaged counter must
     therefore grow by `sum(n * n) / sum(n)`.
     """
     sent: dict[Version, dict[str, float]] = defaultdict(dict)
@@ -63,10 +63,10 @@ def all_is_sent_once(history: History) -> Outcome:
 
 
 def _pairs(life: Life) -> list[tuple[Line, Line]]:
-    """Return each local optimizer step of a process, paired with the step that follows it.
+    """Return all pairs of consecutive local optimizer steps of a process.
 
-    The checks compare the step counters within each pair. Copying a peer's state overwrites those counters,
-    so no pair spans such a copy.
+    The checks compare the step counters within each pair. A pair is omitted if the process copied a peer's
+    state between its two steps, because the copy overwrites the counters.
     """
     found: list[tuple[Line, Line]] = []
     before: Line | None = None

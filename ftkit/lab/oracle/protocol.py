@@ -15,9 +15,9 @@ from ftkit.lab.journal import TORN, Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
 UNLOGGED_STEPS = 2
-"""How many steps may be missing at the end of a replica's log for one quorum.
+"""How many of a quorum's last steps may be missing from a replica's log.
 
-A replica can send its gradients and then die before it logs the step. A small gap is therefore normal.
+A small gap is normal, because a replica can die after it has sent its gradients but before it logs the step.
 """
 
 
@@ -80,8 +80,8 @@ def members_logged(history: History) -> Outcome:
 def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
     """Check that replicas at the same quorum id and step have bit-identical state (invariant I1).
 
-    The check compares the hashes that the trainers logged. The report also counts the comparisons. A step is
-    counted only if at least `tellers` replica groups logged a hash for it.
+    The check compares the state hashes that the trainers logged. The report says how many steps were
+    compared. That number includes only steps for which at least `tellers` replica groups logged a hash.
     """
     check, compared = Check("one state per version"), []
     known: dict[tuple[Version, int], dict[str, list[Line]]] = defaultdict(lambda: defaultdict(list))
@@ -175,10 +175,12 @@ def agreement(history: History) -> Outcome:
 def no_superseded_commit(history: History) -> Outcome:
     """Check that a quorum commits no more steps once a later quorum has committed (invariant I3).
 
-    The check compares step numbers, and needs no clock. Suppose that the last step of a quorum is N. All
-    members take part in the commit vote on step N before any member enters a later quorum. The later quorum
-    therefore normally starts at step N + 1. The later quorum repeats step N if all members that saw the
-    vote's result have died. A start before step N is allowed only if the job resumed from a checkpoint.
+    The check compares step numbers, so it needs no clock. If a quorum's last step is N, the next quorum must
+    start at one of these steps:
+
+    * Step N + 1, which is the normal case. All members vote on step N before any of them changes quorum.
+    * Step N, if all members that saw the result of that vote have died.
+    * An earlier step, only if the job has resumed from a checkpoint.
     """
     check = Check("nobody commits in a superseded quorum")
     steps: dict[int, list[Line]] = defaultdict(list)
@@ -200,10 +202,10 @@ def no_superseded_commit(history: History) -> Outcome:
 
 
 def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Version]]]:
-    """Find out which training state the replicas started each quorum with.
+    """Return the state versions with which the replicas entered each quorum, keyed by quorum id.
 
-    The result maps a quorum id to two lists of state versions. The first list is for replicas that had loaded
-    a checkpoint. The second list is for replicas that continued from an earlier quorum.
+    Each value is a pair of lists. The first list holds the versions that were loaded from checkpoints. The
+    second list holds the versions that were carried over from an earlier quorum.
     """
     found: dict[int, tuple[list[Version], list[Version]]] = defaultdict(lambda: ([], []))
     for life in history.lives:
@@ -218,13 +220,13 @@ def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Ve
 
 
 def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -> bool:
-    """Return whether a quorum went back to step `first` because the job resumed from a checkpoint.
+    """Return whether a resume from a checkpoint explains why training went back to step `first`.
 
-    Going back is a violation otherwise. `checkpoints` lists the state versions that replicas had loaded from
-    checkpoints. `states` lists the versions that replicas still had in memory.
+    `checkpoints` lists the state versions that replicas had loaded from checkpoints. `states` lists the
+    versions that other replicas still had in memory.
 
-    The newest checkpoint must be from before step `first`. In addition, no replica may have discarded a state
-    that was newer than that checkpoint.
+    The newest checkpoint must be from before step `first`. No replica may have discarded a newer state in
+    favour of that checkpoint.
     """
     newest = max(checkpoints, default=None)
     given_up = [state for state in states if newest is not None and state > newest and state.step >= first]

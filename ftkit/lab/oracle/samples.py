@@ -18,8 +18,7 @@ def samples_once(history: History) -> Outcome:
     drawn: dict[tuple[str, int], list[tuple[int, Line]]] = defaultdict(list)
     """The batches that were loaded, keyed by (replica name, step).
 
-    Each entry is a pair. The first item is the number of ranks in the replica. The second item is the log
-    line that lists the batch's samples.
+    Each batch is a pair of the replica's number of ranks and the log line that lists the samples.
     """
     for life in history.lives:
         for line in (line for line in life.lines if line.type == "draw"):
@@ -75,8 +74,8 @@ class _Ledger(Check):
 def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) -> None:
     """Check that the data loader and the logs agree on which samples were trained on.
 
-    A trainer logs its position in the dataset when it exits. That position implies a list of samples, which
-    must match the logged batches. The position comes from the trainer with the newest state.
+    At exit, a trainer logs its data loader's position in the dataset. All samples before that position must
+    appear in the logged batches. The check uses the position of the trainer with the newest state.
     """
     ends = [life.end for life in history.lives if life.end is not None and life.end.data is not None]
     last = max(ends, key=lambda line: line.state, default=None)

@@ -56,8 +56,10 @@ def survivors_stay(history: History) -> Outcome:
 def unasked_exits(history: History, until: float) -> list[Life]:
     """Return the processes that exited cleanly before `until`, although no fault hit their replica group.
 
-    `survivors_stay` accepts every clean exit, because a script may simply be finished. A test job that trains
-    forever has no such reason. All processes must have logged on one host.
+    A test job trains until it is stopped, so such an exit is a bug. `survivors_stay` does not report these
+    exits, because an ordinary script may simply have finished.
+
+    All processes must have run on one host, so that their times can be compared.
     """
     causes = [fault for fault in history.faults if fault.kind in (*DEADLY, "SIGTERM")]
     hit = [life for fault in causes for life in _victims(history, fault)]
@@ -94,12 +96,12 @@ def _turned_away(life: Life) -> bool:
 
 
 def _takes_along(dead: Life, life: Life, fault: Line | None, one_clock: bool) -> bool:
-    """Return whether the process `life` exited only because the process `dead` had died.
+    """Return whether the death of the process `dead` explains the exit of the process `life`.
 
     When one rank dies, the other ranks of its replica group exit too. Those exits are not violations.
 
-    `fault` is the injected fault that killed `dead`, or None. Without a fault, the log of `dead` must stop
-    abruptly. `life` must then log an error afterwards.
+    `fault` is the injected fault that killed `dead`. If it is None, the logs must show the cause: the log of
+    `dead` stops abruptly, and `life` logs an error afterwards.
     """
     if dead.replica != life.replica or dead.rank == life.rank:
         return False
@@ -184,9 +186,11 @@ def waits_bounded(history: History, max_pause_s: float | None) -> Outcome:
 def longest_pauses(pauses: Sequence[Pause], strikes: Sequence[tuple[float, str]]) -> list[float]:
     """Return how long each fault stalled the replicas that it did not target.
 
-    `strikes` lists the faults as (time, targeted replica), sorted by time. The result has the longest pause
-    for each fault. A pause is blamed on the first fault that occurred during the pause. If there was none,
-    the last earlier fault is blamed.
+    `strikes` lists the faults as (time, targeted replica), sorted by time. The result holds the longest pause
+    that each fault caused.
+
+    A pause is attributed to the first fault that occurred during it. If no fault occurred during a pause, the
+    pause is attributed to the most recent fault before it.
     """
     longest, times = [0.0] * len(strikes), [at for at, _ in strikes]
     for pause in pauses:
