@@ -24,13 +24,13 @@ _LONGEST_S = 60.0
 def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
     """Start an etcd server, yield its URL, and stop the server on exit.
 
-    The data is stored in the run's folder. The guardian (the process that cleans up after a launch)
-    recognizes the server by that path.
-
-    If etcd dies, it is restarted with its data. Training continues during the outage, but without a restart
-    no replica could rejoin, and another launch might take the port.
-
     The server uses etcd's default port if that is free, so that `ftkit status` finds it without flags.
+
+    The data is stored in the run's folder. By that path, the cleanup process (`guardian.py`) recognizes the
+    server as part of this launch.
+
+    If etcd dies, it is restarted with its data. Training can continue without etcd, but no replica could
+    rejoin, and another launch might take the port.
     """
     from ftkit.etcd.embedded import EtcdServer  # This import loads grpc, so it is deferred.
 

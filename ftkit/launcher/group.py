@@ -1,8 +1,8 @@
 """Decide when to start, stop, restart or abandon the ranks of one replica group.
 
-This is a pure state machine: it receives events and returns actions, and time and randomness are arguments.
-The supervisor starts and stops the actual processes. An incarnation is one run of a group, from a start to
-the next exit.
+This is a state machine without I/O: it receives events and returns actions. The caller passes in the time and
+random numbers, and starts and stops the actual processes. An incarnation is one run of a group, from a start
+to the next exit.
 
     waiting ── due ──> running ── a rank fails, or stop ──> ending ── last rank gone ──> waiting | over
 """
@@ -75,17 +75,17 @@ class GroupMachine:
         self.exit_code: int | None = None
         """The final exit code, set when the phase is OVER. As in a shell, signal n gives 128 + n."""
         self.places = [*range(spec.num_ranks)]
-        """The ranks that the group still runs, given by the numbers they had at launch.
+        """The original rank numbers of the processes that the group still runs.
 
-        The launcher can drop a rank when the group keeps failing. For example, `[0, 1, 3]` means that rank 2
-        of four was dropped.
+        The launcher can drop a rank when the group keeps failing. For example, `[0, 1, 3]` means that the
+        group started with four ranks and has dropped rank 2.
         """
         self.joined = False
         """Whether the group's script has ever joined the job."""
         self.was_asked = False
         """Whether the group has trained since its last start and was then asked to leave the job."""
         self.has_failed_to_save = False
-        """Whether the checkpoint of the group's last step has failed. A restart cannot repair that."""
+        """Whether saving the last step of the group has failed. A restart cannot recover that step."""
         self._spec = spec
         self._uniform = uniform
         self._restarts = 0

@@ -3,9 +3,9 @@
 The cleanup is done by a separate process, the guardian. `Guardian` runs this file as a script that imports
 only the standard library, which keeps the process cheap.
 
-The guardian recognizes a launch's processes by the path of the run's folder. That path is on the command line
-of the embedded etcd. It is also in the environment of every rank and keeper process, as part of the path of
-the status pipe.
+Each launch has its own folder, and the guardian finds the launch's processes by searching for that path. The
+embedded etcd has the path on its command line. The ranks and their helper processes have it in an environment
+variable.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ class Guardian:
     def __init__(self, folder: str, env: Mapping[str, str]) -> None:
         """Start the guardian process with the environment `env`.
 
-        `env` must not mention the folder of any run. Otherwise the guardian of an enclosing launch would kill
-        this guardian before it has cleaned up.
+        `env` must not contain the path of any launch's folder. A guardian kills every process whose
+        environment contains its folder. With nested launches, the outer guardian would otherwise kill this
+        one too early.
         """
         self._folder = folder
         self._env = env

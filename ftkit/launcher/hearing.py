@@ -1,6 +1,7 @@
-"""Receive status messages from the groups' keepers (sidecar agents) and from a thread that probes etcd.
+"""Receive the status messages that `ftkit launch` turns into progress lines for the user.
 
-All senders write lines to one named pipe (see `ftkit.keeper.news`). The `standing` module interprets them.
+The messages come from each replica group's helper process (keeper), and from a thread that probes etcd. All
+senders write lines to one named pipe (see `ftkit.keeper.news`). The module `standing` interprets them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Network connections between the nodes of one replica group, each of which runs `ftkit run`.
 
-Node 0 listens (`FirstNode`), and every other node connects to it (`OtherNode`). The connections are closed
-when the group exits, and a restarted group opens new ones. A node that a scheduler has restarted therefore
-never joins nodes that are left over from before the restart.
+Node 0 listens (`FirstNode`), and every other node connects to it (`OtherNode`). The connections last only
+until the group exits. This keeps a restarted node from joining nodes that are left over from the previous
+attempt.
 
 Both classes are used from a single thread. Their `poll` methods return the received messages as (node,
 message) pairs.
@@ -51,7 +51,7 @@ class Start(msgspec.Struct, frozen=True, tag="start"):
 
 
 class Report(msgspec.Struct, frozen=True, tag="report"):
-    """A message with what the sending node knows about why its replica group is exiting.
+    """A message in which a node tells the other nodes why their replica group must exit.
 
     For example, a node sends it when one of its ranks fails, so that the other nodes stop their ranks too.
     """
@@ -76,10 +76,9 @@ _DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
 
 @dataclass(frozen=True)
 class Meeting:
-    """What the nodes of a replica group need to connect to their node 0.
+    """The address of a replica group's node 0, and the key with which the other nodes connect to it.
 
-    `host` and `port` are the address of node 0. `key` authenticates the connection, and differs between
-    groups.
+    `key` authenticates the connection. Each replica group has a different key.
     """
 
     host: str

@@ -39,7 +39,8 @@ class NodeMachine:
         """Create the state machine, which begins by waiting for the other nodes.
 
         `me` describes this node. The node fails if the others have not connected by the time `give_up_at`.
-        `port` is the port for the ranks' rendezvous. All nodes end up using the value of node 0.
+        `port` is the port for the ranks' rendezvous. Only node 0's port is used, and node 0 sends it to the
+        others.
         """
         self.me = me
         self.port = port
@@ -93,7 +94,7 @@ class NodeMachine:
         return []
 
     def note(self, outcome: Outcome) -> None:
-        """Merge new facts into `self.outcome`, without stopping any rank or notifying other nodes."""
+        """Add information about the group's exit to `self.outcome`, without taking any action."""
         self.outcome = self.outcome.merge(outcome)
 
     def rank_exited(self, rank: int, code: int, now: float) -> list[Effect]:

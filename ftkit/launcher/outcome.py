@@ -1,4 +1,4 @@
-"""Decide the exit code of a replica group from the ways in which its ranks have ended.
+"""Decide a replica group's exit code from the exit codes of its ranks.
 
 The code tells a scheduler whether to start the group again. This module performs no I/O.
 """
@@ -13,7 +13,7 @@ from ftkit.errors import FINAL_EXIT, LEFT_EXIT
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """The facts that determine the exit code of a replica group, as far as they are known yet.
+    """What is known so far about why a replica group is exiting. This determines its exit code.
 
     The nodes of the group exchange these records and combine them with `merge`.
     """
@@ -35,10 +35,11 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     def merge(self, later: Outcome) -> Outcome:
         """Return the combination of this outcome and a later one.
 
-        The exit code of the earlier failure is kept, because that failure usually causes the later ones.
+        The result keeps the exit code of the earlier failure, because that failure usually causes the later
+        ones.
 
-        The exception is exit code 2, which replaces any other code. A rank uses this code to report a wrong
-        setting. Other ranks fail when that rank disconnects, and their processes may happen to exit first.
+        Exit code 2, which reports an invalid setting, always wins. A rank that exits with code 2 makes the
+        other ranks fail, and their exits may be noticed first.
         """
         counts = later if not self.code or later.code == FINAL_EXIT != self.code else self
         return Outcome(

@@ -48,7 +48,7 @@ class Console:
 def pass_on(output: IO[str], console: Console, label: str, index: int, log: Path | None = None) -> None:
     """Copy one rank's output line by line to the console and the optional log file, until end-of-file.
 
-    `output` must also treat a carriage return as a line end, because progress bars use it.
+    Open `output` with universal newlines, because progress bars end their lines with a carriage return.
     """
     reported = False
 

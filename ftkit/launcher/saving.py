@@ -1,4 +1,4 @@
-"""Tell the user of `ftkit launch` or `ftkit run` which steps are in a checkpoint. This module does no I/O."""
+"""Tell the user of `ftkit launch` or `ftkit run` whether the last step was saved. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Saving:
         return self._failed_step == step != self._step
 
     def after_loss(self) -> str:
-        """Describe how training continues after all replicas have lost their state."""
+        """Return a message that tells the user where training restarts after all replicas have died."""
         if not self._is_on:
             return (
                 "a script that loads its own checkpoint resumes from there, and any other script starts from "

@@ -151,11 +151,11 @@ def rank_environment(
 ) -> dict[str, str]:
     """Return the environment variables for one training process.
 
-    `index` selects the replica group, and `rank` the process within the group. `port` is the group's
+    `index` selects the replica group, and `rank` selects the process within the group. `port` is the group's
     rendezvous port.
 
-    `places` lists the group's remaining ranks by the numbers they had at launch. For example, `[0, 1, 3]`
-    means that rank 2 was dropped after failures.
+    `places` holds the original rank numbers of the processes that the group still runs. For example, `[0, 1,
+    3]` means that rank 2 was dropped after failures.
     """
     count = len(places)
     env = group_environment(base, spec.replica_ids()[index], spec.first_index + index, spec.num_groups)

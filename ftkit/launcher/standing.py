@@ -1,4 +1,4 @@
-"""Report the launched groups' progress: what they wait for, when training begins and when they rejoin.
+"""Tell the user when the launched groups begin to train, when they rejoin, and what they wait for.
 
 This module does no I/O. It receives status messages from the groups' keepers (sidecar agents, see
 `ftkit.keeper.news`) and process events, and returns lines for the user. Time is an argument.
@@ -52,9 +52,9 @@ class _Group:
     """The last known step, or None if the group has never trained."""
     unit: str = "step"
     end: Ends | None = None
-    """The message in which the group reported its exit, or None if there was none since its last start.
+    """The group's exit message, or None if the group has not sent one since its last start.
 
-    Until this message arrives, `step` is the step at which the group began training, not its latest step.
+    Only this message updates `step` to the latest step. Until then, `step` is where the group began training.
     """
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
@@ -229,17 +229,20 @@ class Standing:
         return all(self.has_left(name) and not self.has_finished(name) for name in self._groups)
 
     def has_failed_to_save(self, name: str) -> bool:
-        """Return True if the group has exited at the job's last step, whose checkpoint has failed."""
+        """Return True if the group reached the job's last step but exited without a checkpoint of it.
+
+        Only a failed attempt to save counts.
+        """
         end, last = self._groups[name].end, max(group.step or 0 for group in self._groups.values())
         return end is not None and end.step == last and self._saving.has_failed(last)
 
     def saved(self, *, is_complete: bool) -> list[str]:
-        """Return the lines that say whether the last step is in a checkpoint; see `Saving.at_end`."""
+        """Return the final messages that tell the user whether the last step was saved to a checkpoint."""
         last = max(self._groups.values(), key=lambda group: group.step or 0)
         return self._saving.at_end(last.step or 0, last.unit, is_complete=is_complete)
 
     def goodput(self) -> list[str]:
-        """Return the line that says how the job has used its time, if any group has reported that."""
+        """Return a message about the job's productive and lost time, if a group has reported these totals."""
         return [] if self._totals is None else [describe(self._totals.goodput())]
 
     def at_end(self) -> str:
@@ -253,10 +256,9 @@ class Standing:
 
 
 def _kind(why: str) -> str:
-    """Return the message `why` without its numbers.
+    """Return a waiting message without its numbers, so that repeated messages can be recognized.
 
-    Two messages may differ only in a count or a duration. Without the numbers they are equal, so the user
-    sees only one of them.
+    For example, two messages that differ only in a duration are equal afterwards, and only one is printed.
     """
     return re.sub(r"[\d.]+", "", why)
 
