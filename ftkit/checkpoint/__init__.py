@@ -1,4 +1,5 @@
 """Write a training state to storage as a checkpoint, and read it back.
 
-This package knows nothing about quorums or etcd. The runtime decides when to save and who writes which share.
+This package knows nothing about quorums or etcd. Its caller decides when to save, and which process writes
+which part of the state.
 """

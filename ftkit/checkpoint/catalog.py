@@ -1,4 +1,4 @@
-"""Find the checkpoints in a directory, put them in order, and decide which files retention may delete."""
+"""Find the checkpoints in a directory, sort them, and decide which old files may be deleted."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Checkpoint:
     The tensor data is not read for this check, so a checkpoint without an error may still be corrupt.
     """
     was_damaged: bool = False
-    """Whether an earlier resume found damage in the shards."""
+    """Whether an earlier attempt to load this checkpoint found its tensor files damaged."""
 
     @property
     def step(self) -> int:
@@ -143,9 +143,9 @@ class Catalog:
         return _newest_first([one for one in found if one is not None])
 
     def lost(self) -> list[str]:
-        """Return the folders whose manifest has disappeared, highest step first.
+        """Return the folders of checkpoints that were once complete but have lost their manifest file.
 
-        Such a folder has the `COMMITTED` marker file, which shows that the checkpoint was once complete.
+        The marker file `COMMITTED` shows that a checkpoint was once complete. The highest step comes first.
         """
         return [
             name
@@ -154,7 +154,7 @@ class Catalog:
         ]
 
     def find_missing(self, manifest: Manifest) -> CheckpointDamaged | None:
-        """Return an error if a shard of the manifest is missing or has the wrong size."""
+        """Return an error if a tensor file that the manifest lists is missing or has the wrong size."""
         for path, shard in manifest.shards.items():
             folder, _, file = path.partition("/")
             size = self.files(folder).get(file)
@@ -165,17 +165,17 @@ class Catalog:
         return None
 
     def latest_good(self) -> Checkpoint | None:
-        """Return the checkpoint of the highest step that has no known problem."""
+        """Return the most advanced checkpoint that is not known to be damaged, or None."""
         return next((one for one in map(self.find, self.folders) if one and not one.problem), None)
 
     def refuse_newer_format(self) -> None:
-        """Raise `CheckpointTooNew` if a later release has written to the directory."""
+        """Raise `CheckpointTooNew` if a newer version of ftkit has written to the directory."""
         for one in self.checkpoints:
             if isinstance(one.error, CheckpointTooNew):
                 raise one.error
 
     def expendable(self, keep: int) -> dict[str, list[str]]:
-        """Return the files that can be deleted if the newest `keep` good checkpoints must remain.
+        """Return the files that may be deleted in order to keep only the newest `keep` good checkpoints.
 
         The result maps each folder to a list of file names. Damaged checkpoints do not count towards `keep`.
 
@@ -196,7 +196,7 @@ class Catalog:
         return self.unneeded([*old, *abandoned], kept)
 
     def unneeded(self, folders: list[str], kept: list[Checkpoint]) -> dict[str, list[str]]:
-        """Return the files in these folders that the checkpoints in `kept` do not refer to."""
+        """Return the files in `folders` that no checkpoint in `kept` needs, keyed by folder."""
         needed = {path for one in kept if one.manifest for path in one.manifest.shards}
         return {
             name: [file for file in self.files(name) if f"{name}/{file}" not in needed] for name in folders

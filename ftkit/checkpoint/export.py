@@ -19,7 +19,10 @@ from transport.state.tensors import memory_of, memory_view
 from transport.state.tree import children, join_path
 
 _COMPILED: Final = "_orig_mod"
-"""The attribute in which `torch.compile` keeps a module. Any submodule may be compiled."""
+"""The attribute under which `torch.compile` stores the original module.
+
+The name can appear anywhere in a state dict key, because any submodule may be compiled.
+"""
 _WRAPPERS: Final = ("module.", "_forward_module.")
 """The prefixes that DistributedDataParallel and Fabric add to all keys."""
 
@@ -31,7 +34,7 @@ class Model:
     is_certain: bool
     """Whether the dict is known to come from an `nn.Module`. If False, it may be any dict of tensors."""
     weights: dict[str, tuple[int, TensorEntry]] = field(default_factory=dict)
-    """Maps each state dict key to a rank that holds the weight, and that rank's `TensorEntry`.
+    """Maps each state dict key to a pair: a rank that saved the tensor, and the tensor's metadata.
 
     If several ranks hold the tensor or a shard of it, the lowest rank is recorded.
     """
@@ -57,7 +60,7 @@ def find_models(manifest: Manifest) -> dict[str, Model]:
 
 
 def _is_internal(path: str) -> bool:
-    """Return whether a path is in a part of the state that ftkit has added."""
+    """Return whether a path in a checkpoint refers to ftkit's own data instead of the script's."""
     return path.startswith("ftkit")
 
 

@@ -1,8 +1,9 @@
 """Define the files of a checkpoint, and validate the JSON files, which are untrusted input.
 
-A checkpoint is a folder with safetensors files (shards) and a manifest. Each tensor is divided into chunks,
-which are rectangular slices. The manifest gives the shard, position and checksum of each chunk. An unchanged
-chunk stays in the shard of an earlier checkpoint.
+A checkpoint is a folder with safetensors files (shards) and a JSON table of contents (the manifest). Each
+tensor is divided into rectangular slices, called chunks. The manifest gives each chunk's file, position and
+checksum. A chunk that has not changed is not written again: the manifest points to the earlier checkpoint's
+file.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ MANIFEST: Final = "manifest.json"
 COMMITTING: Final = "committing"
 """The name of an empty marker file that exists while the manifest is being written.
 
-The marker explains an incomplete manifest. If the marker is present, the write was interrupted, and the
-folder does not count as a checkpoint. If the marker is absent, the manifest was damaged later.
+The marker distinguishes two causes of an incomplete manifest. With the marker, the write was interrupted, and
+the folder is not a checkpoint. Without the marker, a complete manifest was damaged later.
 """
 COMMITTED: Final = "committed"
 """The name of an empty marker file that is written after the manifest.
@@ -51,7 +52,10 @@ INDEX: Final = re.compile(r"rank[0-9]+-writer[0-9]+\.json")
 
 
 def checkpoint_name(step: int, attempt: str) -> str:
-    """Return the name of a checkpoint's folder. `attempt` must never be used twice for the same step."""
+    """Return the folder name for a checkpoint of `step`.
+
+    `attempt` distinguishes several attempts to save the same step, so it must be unique for that step.
+    """
     name = f"step-{step:09}-{attempt}"
     step_of(name)
     return name
@@ -98,7 +102,10 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Shard(msgspec.Struct, frozen=True):
-    """The size of a safetensors file, and the size and checksum of its header."""
+    """The metadata with which one safetensors file of a checkpoint is validated.
+
+    It holds the file's size, and the size and checksum of the file's header.
+    """
 
     size: int
     header_size: int
@@ -116,15 +123,15 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
     tensors: list[TensorEntry]
     """The name, dtype and shape of each tensor.
 
-    Tied tensors are stored only once. An entry's `block` is the index in this list of the tensor that was
-    stored. For a tensor that is not tied, `block` is the tensor's own index.
+    Tied tensors are stored only once. The field `block` of each entry is the list index of the stored copy.
+    An untied tensor's `block` is therefore its own index.
     """
     chunks: list[Chunk]
 
     def described(self) -> transport.Manifest:
-        """Convert this description to a `transport.Manifest`, for use with the transport package.
+        """Return this description as a `transport.Manifest`, so that the transport's code can work with it.
 
-        Each tensor gets one data block in the result.
+        In the result, each tensor has its own block of bytes.
         """
         sizes = [math.prod(entry.shape) * ITEMSIZES.get(entry.dtype, 0) for entry in self.tensors]
         blocks = [Block(end - size, size) for size, end in zip(sizes, accumulate(sizes), strict=True)]
@@ -158,7 +165,10 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     writer: int
     writers: int
     layout: str
-    """A hash of the names, dtypes, shapes and sharding of the tensors that are split among the writers."""
+    """A hash of the names, dtypes, shapes and sharding of the tensors that are being saved.
+
+    It covers only the tensors that the writing processes split among themselves.
+    """
     shards: dict[str, Shard]
     state: RankState
     """The chunks that this writer has saved. Only writer 0 also fills in `tree` and `tensors`."""

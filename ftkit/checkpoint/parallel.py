@@ -16,8 +16,9 @@ def in_parallel(function: Callable[[_T], _R], items: Sequence[_T], threads: int)
 
     After an error, no further item is started. The first error is raised once all threads have stopped.
 
-    `concurrent.futures` refuses new work while the interpreter exits, which is when a final checkpoint may be
-    written. Here the calling thread works too, so this function needs no other thread.
+    This function also works while the interpreter exits, which is when a final checkpoint may be written.
+    `concurrent.futures` refuses new work at that time. Here the calling thread processes items too, so the
+    work completes even if no thread can be started.
     """
     waiting = deque(enumerate(items))
     results: dict[int, _R] = {}

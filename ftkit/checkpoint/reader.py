@@ -1,10 +1,10 @@
 """Load tensors from a checkpoint, and verify the checksums of the data.
 
-The tensors are stored in slices, called chunks. The transport package pairs each stored tensor with a tensor
-of the running process. The same code does this when a replica copies its state from a peer.
+The tensors are stored in slices, called chunks. Each stored tensor is matched with a tensor of the running
+process, by the same code that receives a state from a peer.
 
-A chunk that is a contiguous part of its destination tensor is read directly into that tensor. Other chunks
-pass through a temporary buffer. This happens, for example, after the number of ranks has changed.
+A chunk is read directly into its destination if it fills a contiguous range there. Otherwise it passes
+through a temporary buffer, for example after the number of ranks has changed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ REQUEST_BYTES: Final = 8 << 20
 
 
 class _Read(NamedTuple):
-    """A chunk to read, and where its elements go."""
+    """A stored slice of a tensor that must be read, and the place in a live tensor that receives it."""
 
     chunk: Chunk
     dtype: str
@@ -202,10 +202,10 @@ class Reader:
 
 
 def _buffer_for(read: _Read) -> torch.Tensor:
-    """Return the tensor to read a chunk into.
+    """Return the tensor into which a stored slice (chunk) is read.
 
-    This is the destination itself, if that is a contiguous CPU tensor with the chunk's shape. Otherwise it is
-    a new temporary tensor.
+    A contiguous CPU destination of the right shape is filled directly. Any other destination needs a
+    temporary tensor.
     """
     target = read.target
     if (

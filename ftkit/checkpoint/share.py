@@ -116,10 +116,9 @@ class Share:
                 end += self.parts[-1].nbytes + -self.parts[-1].nbytes % 16  # This aligns every dtype.
         self.nbytes = end
         self.changed: list[str] = []
-        """The names of the tensors that were copied too late.
+        """The names of the tensors that were modified in place before their copy was complete.
 
-        An in-place torch operation changed each of them after this object was created and before the copy was
-        complete.
+        The copies of these tensors may not show the state at the time when this object was created.
         """
         devices = {leaf.tensor.device for leaf in leaves if leaf.tensor.is_cuda}
         self._ready = {device: torch.cuda.current_stream(device).record_event() for device in devices}
@@ -165,10 +164,10 @@ class Share:
             start += piece.nbytes
 
     def chunks(self) -> Iterator[tuple[TensorEntry, Box, memoryview]]:
-        """Yield `(tensor description, slice, bytes)` for each chunk that this writer saves.
+        """Yield `(tensor description, slice, bytes)` for each tensor slice that this process saves.
 
-        A contiguous CPU tensor is not copied unless `stage` has copied it. Its bytes are then a view of the
-        tensor that training uses.
+        After `stage`, the bytes come from the copy that `stage` made. Without `stage`, the bytes of a
+        contiguous CPU tensor are a view of the live tensor.
         """
         self.stage(lambda tensor: on_device(tensor) or not tensor.is_contiguous())
         for part in self.parts:
@@ -296,10 +295,11 @@ def _chunks(entry: TensorEntry) -> list[Box]:
 
 
 def _divide(entries: list[TensorEntry], writer: int, writers: int) -> Iterator[tuple[TensorEntry, list[Box]]]:
-    """Yield each tensor together with those of its chunks that `writer` saves.
+    """Split the tensors evenly among `writers` processes, and yield the part of process `writer`.
 
-    Think of all tensors as one long byte string that is cut into `writers` equal ranges. A chunk goes to the
-    writer whose range contains the chunk's midpoint.
+    Each item is a tensor together with the slices (chunks) of it that this process saves. The tensors are
+    treated as one long byte string, which is cut into equal ranges. Each chunk goes to the process whose
+    range contains the chunk's midpoint.
     """
     total = sum(whole_box(entry).size * ITEMSIZES[entry.dtype] for entry in entries)
     start = 0

@@ -189,9 +189,8 @@ class Storage:
 
         With `durable`, the finished file survives a power cut.
 
-        With `replace=False`, it is an error if a local file already exists. This protects readers, because a
-        local file is incomplete for a moment while it is overwritten. Object stores replace files atomically,
-        so `replace` has no effect there.
+        With `replace=False`, an existing local file is an error. Overwriting it would briefly show readers an
+        incomplete file. Object stores replace files atomically, so they ignore `replace`.
         """
 
         def local() -> None:

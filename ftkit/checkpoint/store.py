@@ -65,11 +65,11 @@ class Receipt(msgspec.Struct, frozen=True):
     writer: int
     writers: int
     checksum: str
-    """The checksum of the file that lists the share's chunks."""
+    """The checksum of the index file, which lists the tensor slices that the process has saved."""
 
     @property
     def file(self) -> str:
-        """Return the name of the file that lists the share's chunks."""
+        """Return the name of the index file, which lists the tensor slices that the process has saved."""
         return f"rank{self.rank}-writer{self.writer}.json"
 
 
@@ -238,7 +238,7 @@ class CheckpointStore:
     # -- reading -----------------------------------------------------------------------------------------
 
     def reader(self, checkpoint: Checkpoint) -> Reader:
-        """Return a reader for a checkpoint, or raise the error that is already known about it."""
+        """Return a reader for a checkpoint. If the checkpoint is known to be damaged, raise that error."""
         if checkpoint.error is not None:
             raise checkpoint.error
         assert checkpoint.manifest is not None, "a checkpoint without a manifest has an error"
@@ -321,7 +321,10 @@ class CheckpointStore:
     # -- the job that uses the directory -----------------------------------------------------------------
 
     def read_owner(self) -> dict[str, Any] | None:
-        """Return the value that `write_owner` stored last, or None if there is no complete one."""
+        """Return the description of the job that uses the directory, as stored by `write_owner`.
+
+        Return None if the description is missing or incomplete.
+        """
         for _ in range(3):
             try:
                 return msgspec.json.decode(self._storage.read(OWNER), type=dict[str, Any])
@@ -337,7 +340,10 @@ class CheckpointStore:
 
 
 def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any]) -> Manifest:
-    """Build a manifest from the indexes of all writers, sorted by rank and writer."""
+    """Build a checkpoint's manifest by merging the index files of all processes that saved a part.
+
+    The indexes must be sorted by rank and then by writer.
+    """
     ranks, writers = (indexes[0].ranks, indexes[0].writers) if indexes else (1, 1)
     expected = [(rank, ranks, writer, writers) for rank in range(ranks) for writer in range(writers)]
     if [(one.rank, one.ranks, one.writer, one.writers) for one in indexes] != expected:

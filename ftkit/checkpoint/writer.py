@@ -24,10 +24,9 @@ from transport.state.manifest import TensorEntry
 SHARD_BYTES: Final = 64 << 20
 """The target size of a safetensors file. Once a file has this size, the next tensor starts a new file."""
 MIN_REUSE: Final = 1 / 32
-"""A new checkpoint refers to an older file only if at least this fraction of the file is still current.
+"""The minimum fraction of an older file that must be unchanged for a new checkpoint to reuse it.
 
-A file cannot be deleted while a checkpoint refers to it. Without this limit, a few constant bytes would keep
-a large file forever.
+A reused file cannot be deleted. Without this limit, a few constant bytes would keep a large file forever.
 """
 
 
@@ -129,7 +128,7 @@ def _write_shard(storage: Storage, path: str, items: list[_Staged]) -> tuple[Sha
 
 
 def _slice_name(entry: TensorEntry, box: Box) -> str:
-    """Return the name of a slice in a shard, such as `model/weight[0:512,0:1024]`.
+    """Return the name under which a tensor slice is stored, such as `model/weight[0:512,0:1024]`.
 
     A whole tensor keeps its name. The bounds of a DTensor's slice refer to the global tensor.
     """
