@@ -32,9 +32,9 @@ T = TypeVar("T")
 
 _LOOK_AGAIN_S = 0.1
 _FEW = 10
-"""The maximum number of other groups that are checked before a request is written.
+"""How many other replica groups are checked for a concurrent drain or evict request.
 
-The check detects whether one of those groups is being drained or evicted at the same time.
+The check keeps two operators from removing the last groups that hold the training state at the same time.
 """
 _TO_LEAVE = ("drain", "evict")
 
@@ -110,9 +110,10 @@ def until(look: Callable[[], T | None], wait_s: float) -> T | None:
 
 
 def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float) -> list[str]:
-    """Wait until this group is not the only holder of the training state, and return the other holders.
+    """Wait until another replica group holds the training state, and return all such groups.
 
-    Waiting is useful because a restarted group may be about to rejoin.
+    Removing the only group that holds the state would lose it. A restarted group may be about to rejoin, so a
+    short wait often helps.
     """
 
     def others() -> list[str] | None:
@@ -133,8 +134,8 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
 def _others(job: Job, name: str) -> list[str] | None:
     """Return the other groups that would still hold the training state if the group `name` left.
 
-    Groups that are already leaving do not count. Return None if `name` holds the state and no other group
-    counts. In that case, removing `name` would lose the state.
+    Groups that are already leaving do not count. Return None if removing `name` would lose the state, because
+    `name` is the only remaining group that holds it.
     """
     holders = [] if job.finished is not None else holders_of_state(job)
     leaving = {r for r, ticket in job.tickets.items() if ticket.leaving}
@@ -202,7 +203,10 @@ def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> s
 
 
 def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: argparse.Namespace) -> str:
-    """Wait for the acknowledgement, then for --wait or --wait-back if given, and return the outcome."""
+    """Wait until the replica group acknowledges the request, and return the outcome.
+
+    With --wait, also wait until the group has left. With --wait-back, wait until it has rejoined.
+    """
     keys, wait_s = JobKeys(job), args.wait_s
 
     def left() -> str | None:

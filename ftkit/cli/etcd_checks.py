@@ -263,8 +263,8 @@ def _needs_root(what: str) -> Finding:
 def judge_version(version: str, *, own: bool = False) -> Finding:
     """Check an etcd server's version.
 
-    Some etcd releases can corrupt data after a crash. These releases are accepted if `own` is True, which
-    means that ftkit started the server itself. Such a server keeps its data for only one run.
+    Some etcd releases can corrupt data after a crash. They are still accepted if ftkit started the server
+    itself (`own`), because that server keeps its data for only one run.
     """
     name, numbers = "etcd version", release(version)
     if (3, 5, 0) <= numbers <= (3, 5, 2):

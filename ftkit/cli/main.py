@@ -55,7 +55,7 @@ COMMANDS = {
 }
 """The subcommands. Each is a module with `add_arguments(parser)`, `run(args)` and optionally `EXAMPLES`."""
 _LAUNCHERS = ("launch", "run")
-"""The commands whose output is a log, so that it follows the setting `log_format`."""
+"""The commands whose output is a log. The setting `log_format` applies to them."""
 
 
 def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleType | None]:

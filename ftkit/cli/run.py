@@ -61,7 +61,10 @@ _PASSED_ON = tuple(
 )
 """The settings that the ranks receive unchanged. The token has no flag, because `ps` would show it."""
 _PORTS = range(20_000, 30_000)
-"""The default ports of node 0. They are below the kernel's ephemeral range and Kubernetes' node ports."""
+"""The range from which node 0's default port is chosen.
+
+The range lies below the kernel's ephemeral ports and Kubernetes' node ports, to avoid collisions.
+"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -136,7 +139,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _own_node(args: argparse.Namespace, place: Placement) -> Hello:
-    """Return this node's rank and the shape of its group, or raise ConfigError."""
+    """Return this node's rank, the number of nodes and the ranks per node, or raise ConfigError."""
     nodes = args.nnodes or 1
     node = place.node if args.node_rank is None else args.node_rank
     if node is None and nodes > 1:
@@ -166,7 +169,7 @@ def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings
 
 
 def _meeting(settings: Settings, run_id: str) -> Meeting:
-    """Return where the nodes of the group find node 0, or raise ConfigError."""
+    """Return the address and key with which the group's nodes connect to node 0, or raise ConfigError."""
     if settings.master_addr is None:
         raise ConfigError(
             "the address of the group's first node is unknown: pass --master-addr. Under Slurm, you can "
