@@ -1,7 +1,8 @@
 """Choose the address on which a process listens, and the address that it announces to its peers.
 
-The settings `bind` and `advertise` may name an interface or a subnet, and their defaults depend on the route
-to etcd. The address can therefore change while the process runs, and `AddressRule.find` can be called again.
+The settings `bind` and `advertise` may name an interface or a subnet instead of an address. By default, the
+address is the one through which this host reaches etcd. In both cases the address can change while the
+process runs. Call `AddressRule.find` again to get the current address.
 """
 
 from __future__ import annotations
@@ -77,8 +78,8 @@ class AddressRule:
     def first(self) -> Address:
         """Choose the initial address like `find`, but never raise ConfigError.
 
-        If this host has no matching address, return the settings as the user gave them. A mismatch is
-        tolerated because some programs read the settings but never listen on a socket.
+        If this host has no matching address, return the settings as the user gave them. That is harmless for
+        programs that read the settings but never listen on a socket.
         """
         try:
             return self.find()
@@ -158,9 +159,10 @@ def _choose(setting: str, text: str, current: str) -> str:
 def _matches(item: str, *, alone: bool) -> list[str]:
     """Return the addresses of this host that match `item`.
 
-    `item` is an interface name, a subnet, an IP address or a host name. `alone` is False if `item` is part of
-    a list. Names in a list are not looked up in DNS: an unknown name is assumed to be an interface of another
-    host.
+    `item` is an interface name, a subnet, an IP address or a host name.
+
+    Pass `alone=False` if `item` comes from a comma-separated list. DNS is then not queried, because an
+    unknown name in a list is probably an interface that exists only on other hosts.
     """
     if is_assigned(item):
         return [item]
@@ -192,9 +194,9 @@ def _no_match(what: str) -> str:
 def _source(hosts: Sequence[tuple[str, int]]) -> str | None:
     """Return the local IP address that this host uses to reach one of `hosts`, or None.
 
-    The hosts are tried in order, and loopback addresses are skipped. A slow lookup continues in the
-    background while the next host is tried. This is because DNS may take many seconds to fail for a server
-    that has been removed.
+    The hosts are tried in order, and loopback addresses are skipped. DNS may take many seconds to fail for a
+    server that has been removed. A slow lookup therefore continues in the background while the next host is
+    tried.
     """
     answers: queue.SimpleQueue[str | None] = queue.SimpleQueue()
 

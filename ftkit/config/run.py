@@ -21,9 +21,9 @@ def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
 
     The first available source is used: `run_id`, then `ftkit launch`, then Slurm, then torchrun.
 
-    `ftkit launch` provides its start time instead of a run name, because several `ftkit launch` commands on
-    different hosts may share one run. The start time is compared with the time at which the job last
-    finished. If the command started earlier, the process belongs to that finished run.
+    Several `ftkit launch` commands on different hosts can belong to one run, but they have no common id. Each
+    command therefore provides its start time. If a command started before the job last finished, its
+    processes belong to that finished run.
     """
     if run_id:
         return Run(id=run_id)
@@ -46,8 +46,8 @@ def _slurm(environ: Mapping[str, str]) -> str:
 def _torchrun(environ: Mapping[str, str]) -> str:
     """Return a run name based on the `--rdzv-id` that the user gave to torchrun, or "" if there is none.
 
-    Without that flag, torchrun reports "none", or generates a UUID for a single-host group. The UUID is
-    ignored, because other replica groups do not know it.
+    Without that flag, torchrun uses "none" or a random UUID as the id. Both are ignored, because they do not
+    identify a run that all replica groups share.
     """
     name = environ.get("TORCHELASTIC_RUN_ID", "")
     if name in ("", "none") or (environ.get("GROUP_WORLD_SIZE") == "1" and _is_random(name)):

@@ -1,7 +1,8 @@
 """Parse the values of settings: numbers, names, addresses and endpoints.
 
-A reader takes text (from a variable or a flag) or a Python value (from an argument). It returns the parsed
-value, or raises a `ValueError` that describes the problem. A reader does not know which setting it parses.
+Each parser, called a reader, takes text from a variable or a flag, or a Python value from an argument. It
+returns the parsed value, or raises a `ValueError` that describes the problem. The same reader can serve
+several settings.
 """
 
 from __future__ import annotations
