@@ -55,7 +55,7 @@ class Snapshot(Summary, frozen=True, kw_only=True):
     num_lost: int
     num_stragglers: int
     progress_time: float | None
-    """The time at which the dashboard last saw the job's step advance, or first saw its step."""
+    """The time at which the dashboard last saw the job's step number change or first appear."""
     counts: dict[str, int]
     """The number of members in each state."""
     rows: tuple[Row, ...]
@@ -86,8 +86,8 @@ class Board:
         self.range = (self._keys.prefix, self._keys.timeline)
         """The range of etcd keys that the dashboard watches.
 
-        The history of past quorums is left out, because it can be large. Its keys sort last, so the range
-        simply ends before them.
+        The range ends before the history of past quorums, which can be large and is stored under the last
+        keys.
         """
         self._policy = policy
         self._dater = Dater()
@@ -194,7 +194,10 @@ class Board:
 
 
 def is_unremarkable(member: Member) -> bool:
-    """Return whether a member may be left out of a list that is too long. Use this as a sort key."""
+    """Return whether a replica is training normally.
+
+    Sorting by this function puts the replicas with problems first, so that a shortened list still shows them.
+    """
     return member.state == "in epoch" and member.straggler is None
 
 

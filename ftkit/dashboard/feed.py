@@ -82,7 +82,7 @@ class Feed:
             return self._latest
 
     def _measure_etcd(self) -> None:
-        """Read the size of etcd's database now and then. This is slow while etcd is down."""
+        """Periodically read the size of etcd's database. A read takes a long time while etcd is down."""
         while not self._closed.is_set():
             self._space = read_space(self._etcd) or self._space
             self._closed.wait(CHECK_S)

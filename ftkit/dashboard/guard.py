@@ -63,9 +63,10 @@ class Guard:
         self.names = frozenset({"localhost", *(n.lower().removesuffix(".") for n in names if n)})
 
     def refusal(self, hosts: list[str], fetch_site: str, *, is_page: bool) -> str | None:
-        """Return the reason for refusing a request, or None to allow it. `hosts` are its Host headers.
+        """Return why an HTTP request must be refused, or None to allow it.
 
-        Another site may link to the page (`is_page`), but may not read the dashboard's data.
+        `hosts` holds the request's Host headers. Another web site may link to the dashboard's page
+        (`is_page`), but may not read its data.
         """
         if len(hosts) != 1:
             return "the request must have exactly one Host header"

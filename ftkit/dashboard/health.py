@@ -17,7 +17,7 @@ from ftkit.dashboard.timeline import Span
 NUM_FORMER = 50
 """The maximum number of replicas that the dashboard still lists after they have stopped running."""
 RECENT_S = 3600.0
-"""How many seconds of history a newly started dashboard searches for replicas that the job has lost."""
+"""When a dashboard starts, it looks this many seconds into the past for replicas that have failed."""
 IDLE_S, IDLE_STEPS = 5.0, 5
 """How long a job must go without completing a step to count as stalled.
 
@@ -25,7 +25,7 @@ The pause must last at least `IDLE_S` seconds. It must also last as long as `IDL
 """
 
 HEALTHS = ("healthy", "degraded", "stalled", "waiting", "finished", "stopped")
-"""The results of `judge`. A degraded job trains with fewer replicas than expected."""
+"""The possible values of a job's health. `degraded` means training with fewer replicas than expected."""
 TRAINING = ("in epoch", "leaving")
 """The values of `Member.state` in which a replica takes part in training steps."""
 
@@ -38,13 +38,13 @@ class FormerMembers:
 
     def __init__(self) -> None:
         self._last: dict[str, Member] = {}
-        """For each replica in the previous status report, the last entry that showed the replica alive."""
+        """Maps each replica in the previous status report to its last status while it was alive."""
         self._former: dict[str, Member] = {}
         self._departed: dict[str, Departed] = {}
         self._is_first = True
 
     def update(self, job: Job, status: Report, spans: Sequence[Span]) -> list[Member]:
-        """Return the members of the report, followed by the former members."""
+        """Return the replicas in a new status report, followed by the replicas that have stopped running."""
         listed = {member.replica_id for member in status.members}
         exited = [name for name, gone in job.departed.items() if self._departed.get(name) != gone]
         names, self._departed = dict.fromkeys((*self._former, *self._last, *exited)), job.departed
@@ -75,8 +75,8 @@ def is_lost(member: Member) -> bool:
 def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lost: int) -> int:
     """Return how many replicas should be training.
 
-    This is the setting `expected_replicas`, if the job has one. Otherwise a failed replica is still expected
-    until another replica has replaced it.
+    The result is the setting `expected_replicas` if the job has one. Otherwise it counts the training
+    replicas, plus the failed replicas that have not been replaced yet.
     """
     config = job.config
     if config is not None and config.expected_replicas > config.min_replicas:
@@ -105,7 +105,7 @@ class Pace:
         """
 
     def update(self, status: Report) -> None:
-        """Take note of a new report."""
+        """Update the time of the job's last progress from a new status report."""
         if status.step is None:
             return
         position = status.step, max((member.inner_steps or 0 for member in status.members), default=0)

@@ -58,12 +58,15 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """
     num_ranks: int = 1
     behind: str = ""
-    """A description of the rank that the group's other ranks are waiting for."""
+    """A description of the slowest rank of this group, for which the group's other ranks are waiting."""
     time: float | None = None
     """The Unix time at which the group published the metrics below."""
     steps_per_s: float | None = None
     data_s: float | None = None
-    """The mean seconds per step spent on loading data. The next three fields split the rest of the step."""
+    """The mean seconds per step spent on loading data.
+
+    The three fields that follow give the seconds spent on the other parts of a step.
+    """
     compute_s: float | None = None
     wait_s: float | None = None
     recovery_s: float | None = None
@@ -71,7 +74,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """How slow the group is, if it is consistently slower than the others."""
     bytes_healed: int | None = None
     transfer: tuple[int, int] | None = None
-    """The finished and the total bytes of a long state transfer to this group, while it runs."""
+    """The progress of a long state transfer to this group, as (received bytes, total bytes)."""
     inner_steps: int | None = None
     """The number of local optimizer steps in DiLoCo or LocalSGD.
 
@@ -161,8 +164,7 @@ class Dater:
         """Convert the job's etcd keys into the input of `decide`, the function that forms quorums.
 
         `decide` needs to know how long each request to join has been waiting. On the first call, that time is
-        unknown. The existing requests are then treated as if they had already waited for the whole
-        `gather_window`.
+        unknown, so each request is assumed to have waited for `gather_window` seconds.
         """
         bare = View(
             members=job.members,
@@ -239,9 +241,10 @@ def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> Checkpoin
 
 
 def _rate(state: str, members: tuple[Member, ...]) -> float | None:
-    """Return the job's step rate, or None if it is not known yet.
+    """Return the job's steps per second, or None if the rate is not known yet.
 
-    All members step together, but they measure over different periods. The first member reports most often.
+    All replicas run at the same rate. The first replica's measurement is used, because it is updated most
+    often.
     """
     if state != "training":
         return 0.0
@@ -249,12 +252,15 @@ def _rate(state: str, members: tuple[Member, ...]) -> float | None:
 
 
 def _with_rate(member: Member, rate: float | None) -> Member:
-    """Give a member the job's step rate if the member takes part in the steps, and otherwise 0."""
+    """Return a replica's status with the job's step rate filled in, or with 0 if it is not training."""
     return msgspec.structs.replace(member, steps_per_s=0.0 if member.step is None else rate)
 
 
 def _goodput(job: Job, state: str, wall: float) -> Goodput | None:
-    """Return the job's goodput, which keeps falling while live replicas commit no steps."""
+    """Return the job's goodput: the fraction of its time that went into successful steps.
+
+    If the job is waiting or stalled, the time since its last step counts as lost.
+    """
     if job.spent is None:
         return None
     is_idle = state in ("waiting", "stalled") and job.spent.end != "finished"
@@ -296,10 +302,9 @@ def _why_stalled(job: Job, quorum: Quorum) -> str:
 
 
 def _hang(job: Job, replica_id: str) -> str:
-    """Describe the hang for which a replica group was removed from the job.
+    """Return a description of the hang that got a replica group removed from the job.
 
-    The group's keeper (sidecar agent) performs such a removal. Return "" if the group was not removed for
-    hanging.
+    Return "" if the group was not removed for hanging.
     """
     stats = job.stats.get(replica_id)
     if stats is None or not stats.hang or replica_id in job.members:
@@ -329,8 +334,8 @@ def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
 def _newest(job: Job) -> tuple[Version | None, float]:
     """Return the newest state version of the current quorum, and the time at which it was reported.
 
-    A member reports its version in its metrics, and also when leaving the job. All members commit each step
-    together, so a report from any one member is valid for the whole quorum.
+    The version comes from the members' periodic metrics, or from the exit notice of a member. One report is
+    enough, because all members are at the same step.
     """
     quorum = job.quorum
     if quorum is None or not quorum.seats:

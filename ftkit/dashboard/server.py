@@ -162,7 +162,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self._send(*exposition(snapshot, self.headers.get("Accept", "")))
 
     def _send_health(self) -> None:
-        """Answer with 200 if the dashboard can read etcd. The job's health does not affect the status."""
+        """Answer a health probe with 200 if the dashboard can read etcd, even if the job is unhealthy."""
         snapshot = self.server.feed.snapshot()
         error = _NOT_READ if snapshot is None else snapshot.etcd_error
         job = (

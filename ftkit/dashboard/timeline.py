@@ -36,8 +36,8 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     time: float | None = None
     """The Unix time of the event, or None if etcd holds no time for the event.
 
-    An event without a time normally happened just now. If `earlier` is set, the event happened at an unknown
-    time in the past.
+    If the time is None, check `earlier`. If `earlier` is False, the event has just happened. If it is True,
+    the event happened at an unknown time in the past.
     """
     earlier: bool = False
     """Whether the event had already happened when ftkit began to watch the job in etcd."""
@@ -115,7 +115,10 @@ class Timeline:
         return (order.index(section) if section in order else len(order)), key
 
     def _moment(self, section: str, name: str, before: bytes | None, found: object) -> Moment | None:
-        """Return the event, if any, for a key that was written or deleted (`found` is None)."""
+        """Convert a change of one etcd key into an event, or return None if it is not worth showing.
+
+        `found` is None if the key was deleted.
+        """
         match found:
             case None if section == "members":
                 return Moment(event="vanished", replica_id=name, text=f"{name} is no longer live")
