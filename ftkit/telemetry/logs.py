@@ -1,6 +1,7 @@
 """Turn a process's log records, uncaught exceptions and printed text into one JSON object per line.
 
-This is the setting `log_format="json"`. The format applies to the whole process and cannot be turned off.
+The setting `log_format="json"` turns this on. It applies to the whole process, and cannot be turned off
+again.
 """
 
 from __future__ import annotations
