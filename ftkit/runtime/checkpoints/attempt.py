@@ -31,15 +31,15 @@ from ftkit.runtime.checkpoints.membership import Membership
 logger = logging.getLogger(__name__)
 
 PROOF_S = 0.5
-"""How long a successful membership check stays valid, in seconds.
+"""For how many seconds a replica may rely on a check that it is still part of the job.
 
-A replica must check that it is still in the job before it commits or deletes a checkpoint.
+A replica needs such a check before it completes or deletes a checkpoint.
 """
 _FIRST_PAUSE_S, _LAST_PAUSE_S = 0.005, 1.0
 
 
 class Outcome(enum.Enum):
-    """How an attempt has ended for one rank."""
+    """The result of one rank's attempt to write a checkpoint."""
 
     COMMITTED = "the checkpoint exists"
     LOST = "a writer has died or was excluded, or the attempt was stopped"
@@ -74,7 +74,7 @@ class Assignment:
     writers: tuple[Seat, ...]
     info: Mapping[str, object]
     is_last: bool = False
-    """Whether all other replicas in `quorum` stop training for good after writing this checkpoint.
+    """Whether all other replicas in `quorum` stop training permanently after this checkpoint.
 
     An example is the checkpoint that all replicas write together at the end of training.
     """
@@ -89,7 +89,7 @@ class Attempt:
         self.assignment = assignment
         self.share = share
         self.commits = share.writer == 0 and share.rank == 0
-        """Whether this rank writes the manifest."""
+        """Whether this rank completes the checkpoint, by writing the manifest once all parts are stored."""
         self.write_s = 0.0
         self.error: Exception | None = None
         self._stopped = threading.Event()
@@ -105,7 +105,7 @@ class Attempt:
         self._stopped.set()
 
     def write(self) -> bool:
-        """Store this rank's share, and return whether that succeeded."""
+        """Write this rank's part of the checkpoint to storage, and return whether that succeeded."""
         began = time.monotonic()
         with self._catching():
             self._store.write(self.assignment.name, self.share, stage=False)
@@ -167,11 +167,11 @@ class Attempt:
         return True
 
     def _is_allowed(self) -> bool:
-        """Return whether this replica may commit or delete a checkpoint right now (C2).
+        """Return whether this replica may complete or delete a checkpoint right now (invariant C2).
 
-        The replica must still be in the job, and its job must still own the directory. A successful check is
-        valid for only `PROOF_S` seconds. If the process is suspended for longer during the check, the check
-        is repeated.
+        The replica must still be in the job, and its job must still own the directory. The answer expires
+        `PROOF_S` seconds after the check began. If the check itself takes longer, for example because the
+        process was suspended, it is repeated.
         """
         while time.monotonic() >= self._proven_until:
             self._directory.claim.check()  # Storage may be slow, so its answer does not count as time.

@@ -58,7 +58,7 @@ def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int
 
 
 class Checkpointer:
-    """The checkpoints of one rank."""
+    """The object that decides when one rank saves a checkpoint, and when it resumes from one."""
 
     def __init__(self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry) -> None:
         settings = self._settings = quorums.settings
@@ -73,16 +73,16 @@ class Checkpointer:
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         self._resumer = Resumer(directory, quorums, self.contents, self._saver)
         self._looks = self._saves = False
-        """The work that the replicas must do before they train, after the set of replicas has changed.
+        """Whether the replicas must look for a checkpoint to resume from before they train.
 
-        `_looks` means that they look for a checkpoint to resume from. `_saves` means that they save their
-        state.
+        Similarly, `_saves` says whether they must save their state first. `met` sets both flags after each
+        membership change.
         """
         self._tried = BROKEN
-        """The version of the state that this rank last tried to save before waiting for more replicas.
+        """The state version that this rank last tried to save because too few replicas were left.
 
-        A job with fewer than `min_replicas` replicas saves its state and then waits. This value prevents a
-        second attempt for the same state.
+        A job with fewer than `min_replicas` replicas saves its state and then waits for more. This value
+        prevents a second attempt to save the same state.
         """
         self._requested = BROKEN
         """The last version that the script has saved with `save_checkpoint`."""
@@ -94,15 +94,15 @@ class Checkpointer:
         `before_vote`.
         """
         self._discarded_at = 0
-        """The step number of the loaded checkpoint, if the step after the resume was just discarded.
+        """The step of the loaded checkpoint, if the first step after loading it has just been discarded.
 
-        The value is 0 at all other times. It returns to 0 when the script begins another step.
+        The value is reset to 0 when the script begins another step. See `before_vote`.
         """
         self._reloads = False
         """Whether the replicas must load the same checkpoint a second time.
 
-        This is needed if the first step after a resume was discarded, but the script continues to train. See
-        `before_vote`.
+        The first step after a resume may be discarded. If the script then continues to train, reloading
+        undoes that step's side effects, such as a scheduler step. See `before_vote`.
         """
 
     @property
@@ -136,9 +136,9 @@ class Checkpointer:
 
     @property
     def is_unsaved(self) -> bool:
-        """Whether this replica wants to save a checkpoint if too few replicas are left to train.
+        """Whether this replica should save its state if too few replicas are left to continue training.
 
-        The value is False if the current state is already saved, or if saving it was already tried.
+        The value is False if this state has been saved, or if an attempt to save it has already been made.
         """
         version = self._rank.version  # A replica without a state must not keep its peers from saving.
         return self._claim.token > 0 and (
@@ -151,10 +151,9 @@ class Checkpointer:
         return self._looks or self._saves
 
     def greeting(self) -> list[int]:
-        """Return the integers about checkpoints that this rank contributes when a new quorum forms.
+        """Return this rank's checkpoint status as integers, to share it after a membership change.
 
-        A quorum is the set of replicas that train together. Its members all-reduce these integers with MAX,
-        and pass the result to `met`.
+        The replicas combine these integers with a MAX all-reduce, and pass the result to `met`.
         """
         schedule = self.schedule.greeting(time.monotonic())
         return [self._claim.token, self.is_unsaved, self._discarded_at, *schedule]
@@ -185,11 +184,10 @@ class Checkpointer:
 
     @property
     def _leads(self) -> bool:
-        """Whether this rank does the checkpoint tasks that only one rank in the job should do.
+        """Whether this rank performs the checkpoint tasks that only one rank in the job may perform.
 
-        An example is renewing the job's claim on the directory. The chosen rank is rank 0 of the first
-        replica that has the newest state. A replica that still has to copy the state from a peer is never
-        chosen.
+        An example is renewing the job's claim on the directory. These tasks go to rank 0 of the first replica
+        that already has the newest state.
         """
         plan = self._rank.plan
         is_first = plan is not None and plan.sources[0] == self._settings.replica_id
@@ -203,10 +201,10 @@ class Checkpointer:
             self._claim.keep(None)
 
     def prepare(self, *, may_block: bool) -> bool:
-        """Look for a checkpoint or save one, if `met` has decided that this is needed before training.
+        """Load or save a checkpoint before training starts, if the replicas have agreed to do so in `met`.
 
-        Return True if that work may have changed this rank's status. The ranks of the replica group must then
-        agree on their status again.
+        Return True if this rank's status may have changed. The caller must then synchronize the status of the
+        group's ranks again.
         """
         phase = self._rank.phase
         if phase in (
@@ -275,16 +273,15 @@ class Checkpointer:
     def before_vote(self) -> None:
         """Do the checkpoint work that must come before the replicas vote on whether a step succeeded.
 
-        First, wait until a checkpoint in progress has copied its tensors. The optimizer is about to change
-        them.
+        First, wait until a checkpoint in progress has copied its tensors, because the optimizer is about to
+        change them.
 
         Second, discard the first step after a resume if that step may be one too many. A loop such as `while
         manager.current_step() < 1000` begins a step before the checkpoint is loaded. If the checkpoint holds
         step 1000, discarding the step lets the loop end without training further.
 
-        If the loop continues instead, the replicas load the checkpoint again. The reason is that the script
-        may have stepped a scheduler after the discarded step. An uninterrupted run would not have made that
-        extra call.
+        If the loop continues after the discarded step, the replicas load the checkpoint again. This undoes
+        side effects of the discarded step, such as an extra `scheduler.step()`.
         """
         if not self._saver.staged.is_set():
             with self._stalling():

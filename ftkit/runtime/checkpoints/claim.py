@@ -3,9 +3,8 @@
 A running job claims the directory: one of its replicas rewrites the file `owner.json` every few seconds. A
 new job refuses to use the directory if that file keeps changing.
 
-The file holds a number called the token. Each time a job starts, it chooses a higher token. A replica may
-find a token in the file that is higher than its own. That replica is left over from an earlier run and must
-not write.
+The file holds a number called the token, and each start of a job chooses a higher token. A replica that finds
+a higher token than its own is left over from an earlier run, and must not write.
 """
 
 from __future__ import annotations

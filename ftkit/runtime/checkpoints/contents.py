@@ -42,10 +42,13 @@ class LocalTraining(Protocol):
     """The part of LocalSGD and DiLoCo that checkpoints need."""
 
     def copy_inner(self) -> object:
-        """Return a copy of the script's own state, taken on the training thread."""
+        """Return a copy of the state that differs between replicas, such as the inner optimizer.
+
+        The copy is made on the training thread.
+        """
 
     def load_inner(self, state: object) -> None:
-        """Load what `copy_inner` has returned."""
+        """Restore this replica's own state, such as the inner optimizer, from a result of `copy_inner`."""
 
     def unlock(self) -> None:
         """Release the lock on the global parameters, the weights that all replicas share.
@@ -78,7 +81,8 @@ class Contents:
     def collect(self, *, with_inner: bool = False) -> Iterator[dict[str, object]]:
         """Yield the current training state, for saving it or for reading a checkpoint into its tensors.
 
-        All ranks of the replica group must call this method together (H5).
+        All ranks of the replica group must call this method together, because it may run collectives
+        (invariant H5).
         """
         if self.local is None:
             yield self._registry.save()
@@ -102,7 +106,7 @@ class Contents:
         return self._registry.is_rebuild(state)
 
     def load(self, state: object, *, is_rebuild: bool) -> None:
-        """Load a checkpoint's state in the same way as a peer's state."""
+        """Load a checkpoint's state into the script's objects, as if a peer had sent that state."""
         inner = state.pop(INNER, None) if isinstance(state, dict) else None
         self._registry.load(state, is_rebuild=is_rebuild)
         if self.local is not None and inner is not None:
@@ -143,11 +147,14 @@ class Contents:
 
     @staticmethod
     def covers(checkpoint: Checkpoint, version: Version, reason: Reason) -> bool:
-        """Return whether the existing `checkpoint` is recent enough that no new one is needed.
+        """Return whether the existing `checkpoint` makes it unnecessary to save the state `version`.
 
-        `version` identifies the state that the caller wants to save, and `reason` says why. A checkpoint of
-        that version or a later one is enough. There is one exception: ftkit's own saves do not rely on a
-        checkpoint of the same version that the script wrote with `save_checkpoint`.
+        A checkpoint of the same or a later version is normally enough. `reason` says why the caller wants to
+        save.
+
+        The exception is a checkpoint of the same version from `save_checkpoint`. The script may have changed
+        its state after that call, for example by stepping a scheduler. ftkit's automatic saves therefore
+        still run.
         """
         # The script may change its state after `save_checkpoint`, for example by stepping a scheduler.
         is_early = checkpoint.info.get("reason") == Reason.REQUESTED.value and reason is not Reason.REQUESTED

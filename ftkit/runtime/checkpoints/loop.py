@@ -3,9 +3,9 @@
 Take the loop `while manager.current_step() < total`. Its first test reads step 0, because the checkpoint is
 not loaded yet. The loop therefore always begins one step, even if the checkpoint already holds the last step.
 
-If that may be the case, ftkit discards the step. Discarding is costly, because the checkpoint must be read
-again if training continues. Each checkpoint therefore records whether the loop was known to have more steps
-to run. If so, no step needs to be discarded.
+ftkit guards against this by discarding the first step after a resume. That is costly, because the checkpoint
+must be read again if training continues. Each checkpoint therefore records whether the loop was certain to
+continue. A resume from such a checkpoint discards no step.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ class LoopWatch:
     def continues(self) -> bool:
         """Whether the training loop is certain to run another step after the last completed one.
 
-        Normally this is certain once the script has begun the next step. The exception is a loop whose body
-        ends with `zero_grad()`. That call begins a step before the loop tests its condition.
+        Normally this is certain once the script has begun the next step. However, `zero_grad()` also begins a
+        step, and some loops call it at the end of their body, before they test their condition.
 
-        Such a loop is recognized because it reads the step number in the middle of a step. Recognizing it
-        takes up to two completed steps, so the value is False until then.
+        Such a loop gives itself away by reading the step number in the middle of a step. Observing this takes
+        up to two completed steps, and the value is False until then.
         """
         return self._has_begun and self._commits > 1 and not self._reads_within_steps
 
     @property
     def relies_on_old_step(self) -> bool:
-        """Whether the script has both read the step number and begun a step.
+        """Whether the script may have begun its step based on the step number from before a resume.
 
-        This matters when a checkpoint is loaded, because loading changes the step number. For example, the
-        script may have begun the step only because `current_step()` still returned 0.
+        This is assumed if the script has both read the step number and begun a step. For example, the script
+        may have entered its loop only because `current_step()` still returned 0.
         """
         return self._has_read and self._has_begun

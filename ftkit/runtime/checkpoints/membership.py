@@ -55,8 +55,8 @@ class Membership:
     def remaining(self, quorum: Quorum, seats: Sequence[Seat]) -> list[Seat]:
         """Return the replicas in `seats` that are still in the job, as far as this rank knows.
 
-        `seats` are entries from the member list of `quorum`. A replica is left out if it is known to have
-        died or to have been excluded.
+        `seats` lists the replicas to check, which are members of `quorum`. The result omits those that are
+        known to have died or to have been excluded.
         """
         mailbox, answer = self._quorums.mailbox, self._ask(quorum, seats)
         if mailbox.gone or mailbox.fatal:
@@ -64,13 +64,12 @@ class Membership:
         return [seat for seat in seats if answer is None or seat.replica_id in answer.names]
 
     def is_proven(self, quorum: Quorum, *, is_last: bool) -> bool:
-        """Return whether this replica is certainly still in the job (C2).
+        """Return whether this replica is certainly still in the job (invariant C2).
 
-        Being certain normally needs a recent confirmation from etcd or from a successful step. Otherwise the
-        other replicas in `quorum` might have continued without this one.
+        The peers could have continued without this replica. To rule that out, etcd or a successful step must
+        have confirmed its membership recently.
 
-        Pass `is_last=True` if none of those replicas will train again. The confirmation then need not be
-        recent.
+        Pass `is_last=True` if no peer in `quorum` will train again. An older confirmation is then enough.
         """
         settings = self._quorums.settings
         own = quorum.seat(settings.replica_id)

@@ -1,10 +1,10 @@
 """Load the newest checkpoint, unless a running replica has a newer state.
 
-All replicas in the quorum (the set of replicas that train together) read the checkpoint. They then end that
-quorum and form a new one. The same happens when a script loads its own checkpoint before its first step.
+All replicas in the quorum (the set of replicas that train together) read the checkpoint. They then form a new
+quorum, just as they do when a script loads its own checkpoint before its first step.
 
-The new quorum chooses the newest state among its members by the usual rules (I4). Its id is higher than the
-id of any quorum from before the checkpoint (I9).
+The new quorum continues from the newest state that any member holds (invariant I4). Its id is higher than all
+quorum ids from before the checkpoint (invariant I9).
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ class Resumer:
         all ranks of the replica group.
         """
         self._compared = BROKEN
-        """The version of the state that this rank had after its last `resume`.
+        """The last state version for which this rank found no newer usable checkpoint.
 
-        No usable checkpoint was newer at that time. `is_outdated` therefore does not list the checkpoints
-        again for this version.
+        `resume` sets this value, so that `is_outdated` need not list the checkpoints again for the same
+        version.
         """
 
     def is_outdated(self, version: Version, *, looks: bool) -> bool:
@@ -171,7 +171,7 @@ class Resumer:
         return bool(self._quorums.connections.agree([flag])[0])
 
     def _everyone(self, number: int, timeout_s: float) -> int:
-        """Return the maximum of `number` over all ranks of all members."""
+        """Return the maximum of `number` over all ranks of all replicas in the quorum."""
         connections, failure = self._quorums.connections, None
         try:
             (number,) = connections.votes.highest([number], timeout_s=timeout_s)

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 PATIENCE_S = 3.0
 """How long a blocking save waits for the other replicas to write their parts, in seconds.
 
-The wait is short because another replica may be alive but not saving at all.
+The wait is short because a peer may not be saving at all, in which case its part never arrives.
 """
 _POLL_S = 0.1
 
@@ -47,7 +47,7 @@ class Saver:
         self._contents = contents
         self._schedule = schedule
         self.saved = BROKEN
-        """The newest version that this rank knows to be in storage."""
+        """The version of the newest training state that this rank knows to be in a checkpoint."""
         self.has_failed = False
         """Whether the last periodic checkpoint failed on this rank.
 
@@ -57,9 +57,10 @@ class Saver:
         self._thread: threading.Thread | None = None
         self._overdue_at = math.inf
         self.staged = threading.Event()
-        """An event that is cleared while a background thread copies tensors for a checkpoint.
+        """An event that is set when no tensors are being copied for a checkpoint.
 
-        Training must wait for this event before the optimizer changes those tensors.
+        Training waits for this event before the optimizer step, which would change the tensors during the
+        copy.
         """
         self.staged.set()
         self._unstable: set[str] = set()
@@ -76,10 +77,10 @@ class Saver:
         return self._thread is not None and self._thread.is_alive()
 
     def holders(self) -> tuple[Seat, ...]:
-        """Return the replicas that can each write a part of the same checkpoint.
+        """Return the replicas that can split the writing of one checkpoint among themselves.
 
         These replicas must have the newest state. They must also shard their tensors over their ranks in the
-        same way, so that the parts fit together.
+        same way, so that their parts fit together.
         """
         quorum, rank = self._quorums.quorum, self._quorums.rank
         assert quorum is not None, "a quorum has been joined"
@@ -276,7 +277,7 @@ class Saver:
         return self._agree(outcome)
 
     def _is_stored(self, reason: Reason) -> bool:
-        """Return whether a peer has written this rank's version, or a later one."""
+        """Return whether a peer has already saved a checkpoint of this rank's state or of a newer state."""
         version = self._quorums.rank.version
         found = next((one for one in self._directory.store.checkpoints() if not one.problem), None)
         if found is None or not self._contents.covers(found, version, reason):
@@ -326,9 +327,9 @@ class Saver:
         self._quorums.tell_keeper(CheckpointReport(error=why, failed_step=version.step))
 
     def report(self, step: int | None, at: float, *, publishes: bool = False) -> None:
-        """Send the step and the time of the newest checkpoint to the keeper process.
+        """Report the step and the time of the newest checkpoint to the group's helper process (keeper).
 
-        The keeper talks to etcd for this replica group. With `publishes`, it stores both values in etcd for
-        the whole job. See `CheckpointReport`.
+        With `publishes`, the keeper also stores both values in etcd, where `ftkit status` reads them. See
+        `CheckpointReport`.
         """
         self._quorums.tell_keeper(CheckpointReport(step=step, time=at, publishes=publishes))

@@ -35,11 +35,13 @@ class Staging:
     """
 
     def __init__(self, share: Share, trained: Iterable[torch.Tensor], unstable: Set[str]) -> None:
-        """Copy the tensors of `share` that cannot wait, and leave the others for `finish`.
+        """Copy the tensors that may change during the step now, and leave the others for `finish`.
 
-        `trained` lists the tensors that should change only in the optimizer step. The large ones among them
-        can wait. The exceptions are named in `unstable`: the script has changed those tensors within a step
-        before.
+        `share` is this rank's part of the checkpoint. `trained` lists the tensors that should change only in
+        the optimizer step. Only the large ones among them are left for `finish`.
+
+        `unstable` names tensors that the script has changed in the middle of an earlier step. They are always
+        copied now.
         """
         self._share = share
         memory = {leaf.tensor.untyped_storage().data_ptr() for leaf in flatten(list(trained))[1]}
