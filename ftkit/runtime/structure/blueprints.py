@@ -1,8 +1,8 @@
 """Describe a module that was created during training as plain data, and build a copy of it without pickle.
 
-A blueprint holds the ordinary attributes of a module. The joiner imports nothing and calls no constructor.
-It only instantiates module classes that it has already loaded, and only those of torch.nn, of the script, or
-of a package that its model already uses.
+The description, called a blueprint, holds the module's ordinary attributes. For safety, building the copy
+imports nothing and calls no constructor. The module's class must already be loaded. It must come from
+torch.nn, from the script, or from a package that the model already uses.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ def name_of(kind: type) -> str:
 
 
 def kind_of(module: nn.Module) -> str:
-    """Return the name of a module's class, without the changes that torch makes to that class at run time."""
+    """Return the name of a module's class, in a form that stays the same during training.
+
+    torch replaces the class of parametrized, FSDP and lazy modules at run time. These changes do not affect
+    the result.
+    """
     kind: type = parametrize.type_before_parametrizations(module)
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is not None and issubclass(kind, fsdp.FSDPModule):
@@ -79,7 +83,10 @@ def blueprint_of(module: nn.Module) -> Blueprint:
 
 
 def build(kind: str, blueprint: Blueprint, packages: Collection[str]) -> nn.Module:
-    """Return a module without tensors or children. `packages` are those that the model already uses."""
+    """Create a module from its description (blueprint), without parameters, buffers or children.
+
+    `packages` lists the packages that the model already uses. Module classes from them are allowed.
+    """
     if blueprint["problem"]:
         raise NotBuildable(blueprint["problem"])
     package = package_of(kind)

@@ -1,7 +1,7 @@
-"""Find, add and remove reparametrizations, with which torch computes a module's tensor from other tensors.
+"""Find, add and remove reparametrizations, which compute a module's tensor from other tensors.
 
-These are pruning, parametrizations, and the older hooks of `weight_norm` and `spectral_norm`. The functions
-here only install the mechanism. The caller then corrects the tensors' shapes, and the state transfer fills in
+This covers pruning, parametrizations, and the older hooks of `weight_norm` and `spectral_norm`. Adding one
+here creates only placeholder tensors. The caller then corrects their shapes, and the state transfer fills in
 their values.
 """
 
@@ -25,12 +25,15 @@ _KINDS: dict[str, tuple[Any, Any, Any]] = {
     "weight_norm": (nn.utils.weight_norm, nn.utils.remove_weight_norm, ("_v", "_g")),
     "spectral_norm": (nn.utils.spectral_norm, nn.utils.remove_spectral_norm, ("_orig",)),
 }
-"""For each kind of hook: the functions that add and remove it, and the suffixes of the parameters that it
-creates. The first of these parameters has the shape of the derived tensor."""
+"""Maps each kind of hook to its add function, its remove function and its parameter suffixes.
+
+For example, `weight_norm` creates parameters with the suffixes `_v` and `_g`. The parameter with the first
+suffix has the shape of the tensor that the hook computes.
+"""
 
 
 def describe_hook(hook: object) -> HookSpec | None:
-    """Describe a forward pre-hook that derives a tensor; return None for any other hook."""
+    """Describe a forward pre-hook of pruning, `weight_norm` or `spectral_norm`. Return None for others."""
     if isinstance(hook, prune.BasePruningMethod):
         return HookSpec(PRUNE, hook._tensor_name)  # the mask holds the result of all pruning so far
     if isinstance(hook, WeightNorm):
@@ -42,7 +45,7 @@ def describe_hook(hook: object) -> HookSpec | None:
 
 
 def hooks_of(module: nn.Module) -> list[HookSpec]:
-    """Return the hooks that derive tensors of this module, in the order in which they run."""
+    """Return a module's pruning, `weight_norm` and `spectral_norm` hooks, in the order in which they run."""
     return [spec for hook in module._forward_pre_hooks.values() if (spec := describe_hook(hook))]
 
 
@@ -54,9 +57,9 @@ def parametrizations_of(module: nn.Module) -> dict[str, nn.Module]:
 
 
 def match(module: nn.Module, hooks: list[HookSpec], parametrized: list[str]) -> None:
-    """Give a module exactly these hooks and parametrized tensors.
+    """Add and remove a module's reparametrizations until they match the given description.
 
-    A new parametrization is `nn.Identity`. It is a submodule, which the caller replaces like any other.
+    Each new parametrization starts as `nn.Identity`. The caller replaces it later, like any other submodule.
     """
     for name in parametrizations_of(module).keys() - parametrized:
         parametrize.remove_parametrizations(module, name)
@@ -77,7 +80,10 @@ def match(module: nn.Module, hooks: list[HookSpec], parametrized: list[str]) -> 
 
 
 def _drop_load_hooks(module: nn.Module, name: str) -> None:
-    """Remove the hook that `remove_spectral_norm` leaves behind; it would refuse a plain state dict."""
+    """Remove the load hook that `remove_spectral_norm` leaves behind.
+
+    That hook would make `load_state_dict` reject a state dict without spectral norm.
+    """
     for key, wrapped in list(module._load_state_dict_pre_hooks.items()):
         owner = getattr(getattr(wrapped, "hook", wrapped), "fn", None)
         if isinstance(owner, SpectralNorm) and owner.name == name:
@@ -85,20 +91,23 @@ def _drop_load_hooks(module: nn.Module, name: str) -> None:
 
 
 def _ensure(module: nn.Module, name: str) -> None:
-    """Give a module that was just built a placeholder for a tensor that is about to be derived."""
+    """Add a placeholder parameter `name` if the module lacks it, so that it can be reparametrized."""
     if getattr(module, name, None) is None:
         module._parameters[name] = nn.Parameter(torch.ones(1, 1, 1, 1, 1))
 
 
 def recompute(module: nn.Module) -> None:
-    """Recompute the derived tensors of a module from its current parameters."""
+    """Recompute the tensors that a module's hooks derive from its parameters, such as pruned weights."""
     for hook in list(module._forward_pre_hooks.values()):
         if isinstance(hook, prune.BasePruningMethod | WeightNorm):  # `SpectralNorm` would change its buffers
             hook(module, ())
 
 
 def underived_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
-    """Return a module's direct parameters as they were named and shaped before reparametrization."""
+    """Return a module's own parameters with the names and shapes from before any reparametrization.
+
+    For example, the parameter `weight_orig` of a pruned layer is returned as `weight`.
+    """
     found: dict[str, torch.Tensor] = {n: p for n, p in module._parameters.items() if p is not None}
     for name, chain in parametrizations_of(module).items():
         if originals := list(underived_parameters(chain).values()):

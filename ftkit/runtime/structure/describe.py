@@ -1,4 +1,4 @@
-"""Describe the current structure of the declared models and optimizers."""
+"""Describe the structure of the registered models and optimizers, so that a peer can reproduce it."""
 
 from __future__ import annotations
 
@@ -45,16 +45,19 @@ class Declared:
         }
 
     def is_local(self, path: str) -> bool:
-        """Return whether the script has told DDP that each replica keeps its own value of a buffer."""
+        """Return whether the script has told DDP not to synchronize the buffer at `path`."""
         return path in getattr(self.model, "_ddp_params_and_buffers_to_ignore", ())
 
 
 class Description:
-    """The structure of the models and optimizers at one moment, with what is needed to reproduce it."""
+    """A snapshot of the structure of the models and optimizers, from which a peer can reproduce it."""
 
     def __init__(self, models: Mapping[str, Declared], optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self.values: dict[str, torch.Tensor] = {}
-        """The live tensors that the script's own state may lack, because they are new or not persistent."""
+        """The tensors that are sent with the description, because the script's state may lack them.
+
+        These are tensors that were added during training, and non-persistent buffers.
+        """
         self.blueprints: dict[str, Blueprint] = {}
         self.structure = Structure({}, [], [], {})
         self._numbers: dict[int, int] = {}
@@ -87,7 +90,10 @@ class Description:
         return self._numbers[id(parameter)]
 
     def _alias(self, orphan: torch.Tensor, models: Mapping[str, Declared]) -> int | None:
-        """Return the index of the model parameter that shares its memory with `orphan`, or None."""
+        """Return the index of the model parameter that shares its memory with `orphan`, or None.
+
+        `orphan` is a parameter that an optimizer still holds, although it was removed from its model.
+        """
         current = (p for declared in models.values() for p in declared.model.parameters() if is_plain(p))
         return next((self._number(p) for p in current if is_plain(orphan) and p.is_set_to(orphan)), None)
 
@@ -123,9 +129,9 @@ class Description:
         return specs
 
     def _send_changed(self, name: str, declared: Declared, module: nn.Module, spec: ModuleSpec) -> bool:
-        """Add the module's tensors that a joining replica may lack to `values`.
+        """Add those tensors of a module to `self.values` that a newly started replica may not have.
 
-        Return whether a parameter is new or has changed its shape.
+        Return True if a parameter is new or has changed its shape.
         """
         is_resized = False
         for key, parameter in module._parameters.items():
@@ -146,7 +152,10 @@ class Description:
 
 
 def _options(group: Mapping[str, object]) -> dict[str, object]:
-    """Return the simple hyperparameters of a parameter group; a script may not save its optimizer at all."""
+    """Return the hyperparameters of a parameter group that are plain values, such as `lr` and `betas`.
+
+    They are sent with the structure because the script's state may not include the optimizer.
+    """
 
     def is_simple(value: object) -> bool:
         if isinstance(value, tuple | list):

@@ -33,7 +33,7 @@ class Restoration:
     def __init__(
         self, state: Any, models: Mapping[str, Declared], optimizers: Sequence[torch.optim.Optimizer]
     ) -> None:
-        """`state` is what `Description.as_state` returned on the sending replica."""
+        """Prepare to apply `state`, which `Description.as_state` returned on the sending replica."""
         self._theirs = msgspec.json.decode(state["structure"], type=Structure)
         self._values, self._blueprints, self._options = state["values"], state["blueprints"], state["options"]
         self._models, self._optimizers = models, optimizers
@@ -45,11 +45,16 @@ class Restoration:
         self._device = torch.device("cpu")
 
     def is_rebuild(self) -> bool:
-        """Return whether modules, parameters or parameter groups differ, and not only buffers and flags."""
+        """Return whether matching the peer requires changes to modules, parameters or parameter groups.
+
+        Differences only in buffers and flags do not count.
+        """
         return _outline(Description(self._models, self._optimizers).structure) != _outline(self._theirs)
 
     def restore(self) -> None:
-        """Create the source's structure. New tensors have no meaningful values until `finish`.
+        """Change the local models and optimizers to the peer's structure.
+
+        New tensors hold arbitrary values until `finish` is called.
 
         Raises:
             JobMismatch: a part of the structure cannot be created here.
@@ -65,7 +70,10 @@ class Restoration:
                 self._optimizer(optimizer, spec, options)
 
     def finish(self) -> None:
-        """Write the values that came with the description, after the script has loaded its own state."""
+        """Copy the tensors that were sent with the structure into the local models.
+
+        Call this method after the script has loaded its own state dict.
+        """
         for name, module, spec in self._restored:
             for tensors in (module._parameters, module._buffers):
                 for key, tensor in list(tensors.items()):
@@ -274,10 +282,10 @@ class Restoration:
         return self._take(number, orphan)
 
     def _is_from_another_script(self, optimizer: torch.optim.Optimizer, spec: OptimizerSpec) -> bool:
-        """Return whether an optimizer has more groups than the peer's for a reason other than training.
+        """Return whether the local optimizer has extra parameter groups because it comes from another script.
 
-        Training may remove a group with parameters of a model. Any other surplus group means that this
-        replica runs another script, so `load_state_dict` should refuse the peer's state.
+        Extra groups are normal if the peer has removed a group of model parameters during training. Any other
+        extra group means that the scripts differ, so `load_state_dict` should refuse the peer's state.
         """
         if len(optimizer.param_groups) <= len(spec.groups):
             return False
@@ -289,11 +297,11 @@ class Restoration:
 
 
 def _set_children(module: nn.Module, spec: ModuleSpec, modules: Mapping[int, nn.Module | None]) -> None:
-    """Give `module` the children that `spec` lists.
+    """Make the children of `module` match the peer's description, `spec`.
 
-    During a rolling upgrade, this replica and the peer may run different scripts. Their models may then
-    differ in modules without parameters. A local child is therefore removed only if the peer has removed that
-    child during training. A child that only the peer's script defines is skipped.
+    During a rolling upgrade, the two replicas may run different scripts, whose models differ in modules
+    without parameters. Such differences are preserved. A local child is removed only if the peer removed it
+    during training. A child that only the peer's script defines is not added.
     """
     wanted = {
         key: None if index is None else modules[index]

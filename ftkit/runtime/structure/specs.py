@@ -14,12 +14,12 @@ class TensorSpec(msgspec.Struct, array_like=True):
     """A parameter or buffer without its values."""
 
     shape: tuple[int, ...] | None
-    """None for a tensor of a lazy module that is not initialized yet."""
+    """The tensor's shape, or None for an uninitialized tensor of a lazy module."""
     dtype: str
     requires_grad: bool
     on_host: bool
     is_plain: bool
-    """False for a tensor that a joining replica cannot create.
+    """Whether this is an ordinary dense tensor. A joining replica cannot create any other kind.
 
     Examples are tensor subclasses, sparse tensors and quantized tensors.
     """
@@ -34,20 +34,20 @@ class HookSpec(msgspec.Struct, array_like=True):
 
 
 class ModuleSpec(msgspec.Struct, omit_defaults=True):
-    """One module, without the contents of its children."""
+    """The description of one module. Its children are described separately."""
 
     path: str
     kind: str
-    """The qualified name of its class."""
+    """The qualified name of the module's class."""
     origin: str | None = None
     """The module's path when the model was registered, or None if the module was created later."""
     training: bool = True
     children: dict[str, int | None] = {}
-    """Indices into the list of the model's modules."""
+    """The module's children, as indices into the list of all modules of the model."""
     removed: list[str] = []
     """The names of the children that were removed from the module after the model was registered."""
     parameters: dict[str, int | None] = {}
-    """Indices into `Structure.parameters`."""
+    """The module's own parameters, as indices into `Structure.parameters`."""
     buffers: dict[str, TensorSpec | None] = {}
     non_persistent: list[str] = []
     hooks: list[HookSpec] = []
@@ -59,11 +59,11 @@ class OptimizerSpec(msgspec.Struct):
 
     kind: str
     groups: list[list[int]]
-    """Indices into `Structure.parameters`."""
+    """The parameters of each parameter group, as indices into `Structure.parameters`."""
 
 
 class Structure(msgspec.Struct):
-    """All declared models and optimizers."""
+    """The description of all models and optimizers that the script has registered."""
 
     models: dict[str, list[ModuleSpec]]
     """The modules of each model; a module comes after its parent."""
@@ -72,8 +72,8 @@ class Structure(msgspec.Struct):
     orphans: dict[int, int | None]
     """The parameters that were removed from their model, but that an optimizer still holds.
 
-    Each key is the index of such a parameter. The value is the index of a model parameter that shares its
-    memory, as after `weight_norm`. The value is None if there is no such model parameter.
+    Each key is the index of such a parameter. If a model parameter shares its memory, as after `weight_norm`,
+    the value is the index of that model parameter. Otherwise the value is None.
     """
 
 
