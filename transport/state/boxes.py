@@ -1,4 +1,4 @@
-"""Split tensors with one sharding layout into the slices that another sharding layout needs.
+"""Compute which slices of a sharded tensor are needed to assemble a differently sharded one.
 
 This module only does geometry. A box is a rectangular slice of a global tensor, given by an offset and a
 shape, such as the shard that one rank holds.
@@ -24,10 +24,10 @@ class Box:
         return math.prod(self.shape)
 
     def within(self, outer: Box) -> tuple[slice, ...]:
-        """Return the slices with which to index a local shard to get this part of the tensor.
+        """Return the index that selects this box from a shard, in the shard's own coordinates.
 
         `outer` is the part of the global tensor that the shard holds, and must enclose this box. For example,
-        rows 6:8 are rows 2:4 of a shard that starts at row 4.
+        global rows 6:8 are rows 2:4 of a shard that starts at row 4.
         """
         return tuple(
             slice(a - b, a - b + n) for a, b, n in zip(self.offset, outer.offset, self.shape, strict=True)
@@ -48,8 +48,8 @@ def cover(wanted: Box, held: Sequence[Box], prefer: int) -> list[tuple[int, Box]
     Return a list of pairs. Each pair has an index into `held` and the part to take from that slice. Return
     None if the held slices leave a gap or partly overlap.
 
-    If several held slices are identical, the first one at or after index `prefer` is used. Different ranks
-    can thus ask different sources.
+    If several held slices are identical, `prefer` gives the index at which the search for one starts. Ranks
+    that pass different values thus spread their requests over different sources.
     """
     if not wanted.size:
         return []

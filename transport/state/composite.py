@@ -34,10 +34,11 @@ _KINDS: Final = {layout: kind for kind, layout in _LAYOUTS.items()}
 
 
 class InPlace(NamedTuple):
-    """A marker that says that an existing tensor subclass instance has received the data.
+    """A marker for a tensor subclass instance that was filled in place, and so need not be rebuilt.
 
-    Such an instance wraps ordinary tensors, which are sent one by one. In the list of received tensors, this
-    marker replaces the first of them. The code that rebuilds the state then returns the existing instance.
+    Such an instance wraps ordinary tensors, which are received one by one. The marker replaces the first of
+    them in the list of received tensors. When the state is reassembled, the marker selects the existing
+    instance.
     """
 
     tensor: torch.Tensor

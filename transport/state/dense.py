@@ -26,9 +26,9 @@ The offsets refer to the bytes as they are sent, not as they are stored in a fil
 
 
 def is_dense(manifest: Manifest) -> bool:
-    """Return whether the state's memory layout is already the layout of a safetensors file.
+    """Return whether the state's bytes can be written to a safetensors file without rearranging them.
 
-    That is the case if every block of bytes holds exactly one row-major tensor.
+    That is the case if all tensors are in row-major order and none of them share memory.
     """
     return sorted(entry.block for entry in manifest.tensors) == list(range(len(manifest.blocks))) and all(
         entry.stride is None and _nbytes(entry) == manifest.blocks[entry.block].nbytes

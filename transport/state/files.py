@@ -1,8 +1,10 @@
 """Serve a safetensors file as a state, and receive a state into a safetensors file.
 
-This module converts the header of any safetensors file into a manifest, and decides when a received file gets
-its final name. Both directions use memory-mapped files. Only a state with tied or strided tensors is copied,
-into the layout of `dense.py`. This module uses no sockets.
+Both directions use memory-mapped files, and this module uses no sockets. Any safetensors file can be served,
+because its header is converted into a manifest. A received file gets its final name only when it is complete.
+
+A state with tied or strided tensors needs one extra copy, because the file format supports neither (see
+`dense.py`).
 """
 
 from __future__ import annotations
@@ -110,7 +112,7 @@ class FileSink:
         self._to_convert: Encoded | None = None
 
     def destination(self, manifest: Manifest) -> Destination:
-        """Allocate the file at its final size, and return a destination that writes into it."""
+        """Allocate the file at its final size, and return the object that writes received bytes into it."""
         header = file_header(manifest)
         # Allocate first, so that a full disk raises an error here instead of SIGBUS when a page is written.
         os.posix_fallocate(self._fd, 0, len(header) + manifest.size)

@@ -1,8 +1,10 @@
 """Serve a folder as one state, and receive such a state into a folder.
 
-Each file is a tensor of bytes whose name is its relative path, so a folder is fetched like any other state:
-from several sources, and with checksums. The names come from another process and are validated before
-anything is written. This module uses no sockets.
+Each file becomes a uint8 tensor that is named after its relative path. A folder can therefore be fetched like
+any other state, from several sources and with checksums.
+
+The file names come from another process, so they are validated before anything is written. This module uses
+no sockets.
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ class FolderSink:
         self._small: list[tuple[Path, torch.Tensor]] = []
 
     def destination(self, manifest: Manifest) -> Destination:
-        """Create all files at their final sizes, and return a destination that writes into them."""
+        """Create all files at their final sizes, and return the object that writes data into them."""
         found = [(entry.block, entry.dtype, entry.shape, entry.stride) for entry in manifest.tensors]
         if found != [(i, "uint8", (block.nbytes,), None) for i, block in enumerate(manifest.blocks)]:
             raise MalformedState("the manifest of a folder must describe each file as one block of bytes")

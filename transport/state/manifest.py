@@ -99,9 +99,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The number of bytes that each checksum covers; the last chunk may be shorter."""
     algo: str = ALGORITHM
     etag: str
-    """A hash of how the state's bytes are arranged. It does not cover the tensors' values.
+    """A hash of the state's layout: which tensor is stored at which offset.
 
-    Two sources with the same hash store each tensor at the same offset.
+    The hash ignores the tensors' values. If two sources have the same hash, equal offsets refer to the same
+    tensor.
     """
     blocks: list[Block]
     tensors: list[TensorEntry]
@@ -113,7 +114,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     hashes: str | None = None
     """The concatenated checksums of all chunks in hexadecimal, or None if they are not computed yet."""
     file_header: str | None = None
-    """The header of the served safetensors file, or None if it can be derived from the other fields."""
+    """The header of the safetensors file that is being served.
+
+    The value is None if the other fields are enough to reconstruct the header.
+    """
     is_folder: bool = False
     """Whether the tensors are the files of a folder, named by their relative paths; see `folders.py`."""
 
@@ -139,7 +143,11 @@ def find(blocks: Sequence[Block], start: int, end: int) -> Iterator[tuple[int, i
 
 
 def held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
-    """Return the slice of a global tensor that a shard holds. `first` is that tensor in another shard."""
+    """Return the slice of a global tensor that one sending rank holds.
+
+    `theirs` is that rank's description of the tensor. `first` is another rank's description of the same
+    tensor. Raise `StateMismatch` if the two disagree about the dtype or the global shape.
+    """
     if theirs is None or theirs.dtype != first.dtype or theirs.whole_shape != first.whole_shape:
         raise StateMismatch(first.name, "a shard lacks this tensor or has a different dtype or shape for it")
     shape = theirs.whole_shape

@@ -1,13 +1,14 @@
-"""Compare the state that a manifest describes with the local state to receive into (`into`).
+"""Match the tensors of an incoming state with those of the local state `into`, which receives them.
 
-This module decides which tensors are received in place and which are allocated, and it reports the first
-mismatch. It writes nothing. The rules are:
+This module decides which tensors are filled in place and which are allocated. It reports the first mismatch,
+and writes nothing. The rules are:
 
 * A tensor that exists on both sides must have the same shape and dtype.
 * A tensor that only the source has is allocated.
-* A tensor that only `into` has is an error if it is in a dict with string keys and the source's dict is
-  not empty, because that suggests a different model. Any other such tensor is left out of the result.
-  An example is optimizer state that the source has not created yet.
+* A tensor that only `into` has is normally left out of the result. An example is optimizer state that the
+  source has not created yet.
+* Such an extra tensor is an error if its dict has string keys and the source's dict is not empty. That
+  pattern suggests two different models.
 * Values other than tensors are taken from the source.
 """
 
@@ -43,9 +44,9 @@ class Target:
     """
 
     memory: torch.Tensor | None = None
-    """The existing tensor's local memory; None when it has to be allocated."""
+    """The memory of the local tensor that receives the data, or None if a new tensor must be allocated."""
     result: object = None
-    """The value that appears in the received state."""
+    """The object to put at this tensor's position in the state that is returned to the caller."""
     finish: Callable[[torch.Tensor], object] = field(default=lambda tensor: tensor)
     """A function that turns a newly allocated and filled tensor into its final form.
 
@@ -98,7 +99,10 @@ class _Matcher:
         An incoming DTensor that does not exist here is created on the device mesh of such an example.
         """
         self._counterparts: dict[tuple[object, ...], torch.Tensor] = {}
-        """For each shape and sharding of the source's DTensors, a local tensor that receives one."""
+        """Maps the shape and sharding of an incoming DTensor to a local tensor that receives such a DTensor.
+
+        An incoming tensor that does not exist locally is then created with the sharding of that local tensor.
+        """
 
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
         if depth > 2 * MAX_DEPTH:
@@ -232,9 +236,10 @@ class _Matcher:
                 target.finish = partial(_distributed, target.dist, like)
 
     def _make_resharded(self, entry: TensorEntry, target: Target, theirs: DistSpec) -> None:
-        """Create a missing tensor with the local sharding of one that the source shards in the same way.
+        """Allocate an incoming DTensor that does not exist locally, when the two sides shard differently.
 
-        For example, an optimizer's state is then sharded like its parameter.
+        The local sharding is copied from another tensor that has the same shape and sharding at the source.
+        For example, an optimizer's state gets the sharding of its parameter.
         """
         like = self._counterparts.get(_sharding(theirs))
         if like is None:

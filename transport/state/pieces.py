@@ -26,18 +26,21 @@ import xxhash
 from transport.state.manifest import Block, Manifest, find
 
 MAX_PIECES: Final = 1 << 16
-"""A state with more pieces than this is not compared with the receiver's tensors.
+"""The maximum number of pieces for which the receiver checks whether it already has the data.
 
-The limit bounds the size of a request, which contains one bit for every piece.
+A larger state is sent in full. The limit keeps requests small, because they contain one bit per piece.
 """
 PROBE: Final = 64
-"""The size in bytes of the sample that is compared first. If the samples differ, the piece is not hashed."""
+"""How many bytes of a piece are compared before the whole piece is hashed.
+
+If these bytes already differ between sender and receiver, hashing is unnecessary.
+"""
 
 Known = Callable[[torch.Tensor, int], Sequence[bytes] | None]
 """The type of a function that looks up a tensor's cached checksums, one for each piece.
 
 The arguments are the tensor's memory as a flat uint8 tensor, and the size of a piece. The function does not
-read the tensor. It must return None unless it is certain that the checksums describe the current content.
+read the tensor. If the tensor may have changed since the checksums were computed, it must return None.
 """
 
 

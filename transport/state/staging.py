@@ -18,10 +18,10 @@ from transport.state.tensors import memory_view
 
 PIECE: Final = 8 << 20
 RING: Final = 16
-"""The usual limit on the CPU buffers that one download to a GPU uses.
+"""The number of host buffers that one download to a GPU normally uses at most.
 
-Each connection needs one buffer for the chunk that it is receiving. A few more hold chunks whose checksums
-have not arrived yet.
+Each connection needs one buffer for the chunk that it is receiving. A few more buffers hold received chunks
+that are waiting for their checksums.
 """
 PATIENCE_S: Final = 0.1
 """The number of seconds to wait for a free host buffer before allocating an extra one."""
@@ -67,8 +67,8 @@ class Ring:
     Each chunk of a download is received into one buffer. The buffer is released when the chunk has been
     verified and copied to the device.
 
-    If no buffer is free, the pool waits briefly and then allocates an extra one. A longer wait could
-    deadlock, because the unfinished chunks may need data from the waiting thread.
+    If no buffer is free, the pool waits briefly and then allocates an extra one. Waiting indefinitely could
+    deadlock: the chunks that occupy the buffers may be waiting for data from the blocked thread.
     """
 
     def __init__(self, nbytes: int) -> None:

@@ -41,10 +41,10 @@ class DistSpec(msgspec.Struct, frozen=True, array_like=True):
 
 
 def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec | None]:
-    """Return the data that this rank holds of a tensor, and how the tensor is distributed.
+    """Return a tensor's local data and, for a DTensor, a description of its sharding.
 
-    The data is a plain detached tensor; for a DTensor it is the local shard. The second result is a
-    `DistSpec` for a DTensor, and None otherwise.
+    The data is a plain detached tensor. For a DTensor, it is this rank's shard. For any other tensor, the
+    description is None.
     """
     like = sharding_of(value)
     dist = None if like is None else dist_spec(like)
@@ -70,10 +70,12 @@ def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec
 
 
 def as_shard_of(like: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
-    """Return an alias of a plain tensor that is sent, and resharded, like the local shard of `like`.
+    """Mark a plain tensor as having the same sharding as the DTensor `like`, and return the marked alias.
 
-    This is for values that belong to a DTensor but are kept elsewhere, such as in host memory. The result is
-    `tensor` itself unless `like` is a DTensor whose shard has the same shape.
+    Use this for a copy of a DTensor's local shard, such as one in host memory. The copy is then sent and
+    resharded like the DTensor itself.
+
+    Return `tensor` unmarked if `like` is not a DTensor, or if its local shard has a different shape.
     """
     if not isinstance(like, DTensor) or like.to_local().shape != tensor.shape:
         return tensor
@@ -83,7 +85,10 @@ def as_shard_of(like: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
 
 
 def sharding_of(value: torch.Tensor) -> DTensor | None:
-    """Return a DTensor that is sharded like a value, or None if the value is not sharded."""
+    """Return the DTensor that defines how `value` is sharded, or None if `value` is not sharded.
+
+    This is `value` itself, or the DTensor that `as_shard_of` has attached to it.
+    """
     return value if isinstance(value, DTensor) else getattr(value, _SHARD, None)
 
 
@@ -105,10 +110,10 @@ def dist_spec(value: DTensor) -> DistSpec:
 
 
 def _is_one_run(value: DTensor, at: int) -> bool:
-    """Return True if placement `at` is a `_StridedShard` whose local shard is one contiguous slice.
+    """Return whether the placement at index `at` is a `_StridedShard` with a contiguous local shard.
 
-    This happens when FSDP is applied on top of tensor parallelism. The tensor is then sharded over the inner
-    mesh dimension first, although torch lists the mesh dimensions from outermost to innermost.
+    This is the case for FSDP on top of tensor parallelism. torch uses `_StridedShard` there only to express
+    that the inner mesh dimension is split first.
     """
     placement, sizes = value.placements[at], value.device_mesh.shape
     if type(placement) is not _StridedShard:
@@ -194,7 +199,7 @@ def overlaps_itself(shape: Sequence[int], stride: Sequence[int]) -> bool:
 
 
 def bytes_in_storage(tensor: torch.Tensor, offset: int, nbytes: int) -> torch.Tensor:
-    """Return `nbytes` bytes of the tensor's storage from byte `offset` as a flat uint8 tensor."""
+    """Return a flat uint8 view of `nbytes` bytes of the tensor's storage, starting at byte `offset`."""
     empty = torch.empty(0, dtype=torch.uint8, device=tensor.device)
     return empty.set_(tensor.untyped_storage(), offset, (nbytes,), (1,))
 

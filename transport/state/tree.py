@@ -34,10 +34,10 @@ INLINE_BYTES: Final = 1024
 """The maximum size of a bytes object that is embedded in the JSON. Larger ones are sent as tensors."""
 
 DICTS: Final = {"d": 1, "od": 2, "dd": 2, "c": 1}
-"""For each kind of dict, the index at which the items start in its JSON encoding.
+"""Maps the type tag of each kind of dict to the list index of its first key.
 
-Such a dict is encoded as a list that begins with a type tag, such as `"d"`. Some kinds have one more field
-before the first key.
+These dicts are encoded as JSON lists, such as `["d", key, value, ...]`. Some kinds have an extra field
+between the tag and the first key.
 """
 LISTS: Final = {"l": 1, "t": 1, "q": 2}
 
@@ -85,7 +85,10 @@ def unflatten(tree: object, leaves: Sequence[object]) -> object:
 
 
 def children(node: Any) -> dict[Any, Any]:
-    """Return the encoded items of an encoded dict or list, by key or index. Other values have no items."""
+    """Return the items of a JSON-encoded dict or list, as a dict keyed by key or index.
+
+    The items stay encoded. The result is empty for any other value.
+    """
     if isinstance(node, dict):
         return node
     tag = node[0] if isinstance(node, list) else None
