@@ -11,11 +11,13 @@ import json
 import signal
 import sys
 from functools import partial
+from pathlib import Path
 
 from ftkit.errors import ConfigError
 
 EXAMPLES = """\
 examples:
+  ftkit bench goodput --plot goodput.svg       useful throughput under kills: ftkit, torchft and torchrun
   ftkit bench steady --groups 4                overhead per step compared with plain DDP
   ftkit bench steady --model medium            the same with 16.8 MB of gradients
   ftkit bench steady --nproc-per-group 2       a sharded model, compared with torch's own HSDP
@@ -38,10 +40,30 @@ examples:
 All processes, including etcd, run on this machine. Report medians, and compare numbers only within one run.
 """
 
+SYSTEMS = ("ftkit", "ftkit-cold", "torchft", "torchft-preloaded", "torchrun")
+"""The systems that `ftkit bench goodput` can run."""
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of all benchmarks."""
     which = parser.add_subparsers(dest="benchmark", metavar="BENCHMARK", required=True)
+
+    goodput = which.add_parser("goodput", help="useful throughput under kills, against torchft and torchrun")
+    _numbers(
+        goodput,
+        groups=(3, "replica groups"),
+        kills=(2, "number of kills per system"),
+        kill_every=(30.0, "average seconds between two kills"),
+        return_after=(1.0, "seconds until a killed group may be restarted"),
+        undisturbed=(10.0, "seconds for which each system's rate without faults is measured"),
+        period_ms=(100.0, "time in ms to which each step is padded"),
+        seed=(0, "seed for the kill times and the victims"),
+    )
+    lost = "kill the training process, or all processes of the group including its launcher (default process)"
+    goodput.add_argument("--failure", choices=("process", "host"), default="process", help=lost)
+    compared = f"any of {', '.join(SYSTEMS)}; ftkit-cold has no standby (default: all)"
+    goodput.add_argument("--systems", type=systems, default=SYSTEMS, metavar="NAME,...", help=compared)
+    goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")
     several = "ranks per group; with several ranks the model is sharded and the baseline is torch's HSDP"
@@ -169,6 +191,16 @@ def speeds(text: str) -> list[float]:
     found = [float(word) for word in text.split(",")]
     if len(found) < 2 or not all(0.01 <= speed <= 100 for speed in found):
         raise ValueError(text)
+    return found
+
+
+def systems(text: str) -> list[str]:
+    """Parse the comma-separated names of the systems to compare."""
+    found = text.split(",")
+    if not set(found) <= set(SYSTEMS) or len(set(found)) < len(found):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a list of different names from {', '.join(SYSTEMS)}"
+        )
     return found
 
 

@@ -1,0 +1,1 @@
+"""The parts of `ftkit bench goodput`, which compares ftkit with torchft and torchrun under the same kills."""

@@ -1,0 +1,94 @@
+"""Compute the useful throughput of a run from the steps that its replicas have logged.
+
+The functions are the same for every system. A step is useful if the final model contains its update. A batch
+is the work of one replica in one step.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+
+class Commit(msgspec.Struct, frozen=True, kw_only=True):
+    """One replica's record of an optimizer step."""
+
+    monotonic: float
+    step: int
+    batches: int
+    """The number of replicas whose gradients the step has used."""
+    replica: int = 0
+    pid: int = 0
+    loss: float = 0.0
+
+
+def read_commits(journal: Path) -> list[Commit]:
+    """Return the records in a journal. A last line that is still being written is ignored."""
+    return [msgspec.json.decode(line, type=Commit) for line in journal.read_bytes().split(b"\n")[:-1]]
+
+
+def useful(commits: Iterable[Commit]) -> list[Commit]:
+    """Return one record for each step that was not rolled back, in the order of the steps.
+
+    A record replaces all earlier records with the same or a higher step number. This rule removes both the
+    steps that a restart from a checkpoint has discarded and the other replicas' records of the same step.
+    """
+    kept: list[Commit] = []
+    for commit in sorted(commits, key=lambda commit: commit.monotonic):
+        while kept and kept[-1].step >= commit.step:
+            kept.pop()
+        kept.append(commit)
+    return kept
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The useful steps of a run with `groups` replicas."""
+
+    steps: Sequence[Commit]
+    groups: int
+
+    def batches_until(self, times: Sequence[float]) -> list[float]:
+        """Return the number of useful batches up to each time. A step in progress counts in part."""
+        totals = list(itertools.accumulate(step.batches for step in self.steps))
+        found: list[float] = np.interp(times, [step.monotonic for step in self.steps], totals).tolist()
+        return found
+
+    def rate(self, since: float, until: float) -> float:
+        """Return the useful batches per second between two times."""
+        first, last = self.batches_until([since, until])
+        return (last - first) / (until - since)
+
+    def lost_s(self, times: Sequence[float], undisturbed: float) -> list[float]:
+        """Return by how many seconds the run has fallen behind at each time, counted from the first time.
+
+        `undisturbed` is the number of batches per second without faults.
+        """
+        done = self.batches_until(times)
+        return [at - times[0] - (num - done[0]) / undisturbed for at, num in zip(times, done, strict=True)]
+
+    def missing_batches(self, since: float, until: float) -> int:
+        """Return how many batches the steps between two times lacked because a replica did not take part."""
+        return sum(self.groups - step.batches for step in self.steps if since < step.monotonic <= until)
+
+    def longest_pause_s(self, since: float, until: float) -> float:
+        """Return the longest time without a useful step that overlaps the period between two times."""
+        times = [step.monotonic for step in self.steps]
+        gaps = itertools.pairwise([min(since, times[0]), *times, max(until, times[-1])])
+        return max(end - start for start, end in gaps if end > since and start < until)
+
+
+def back_after_s(commits: Sequence[Commit], victim: int, killed_at: float, groups: int) -> float | None:
+    """Return the time from a kill until the victim's new process commits a step with all replicas.
+
+    The result is None if that never happens.
+    """
+    own = [commit for commit in commits if commit.replica == victim]
+    old = {commit.pid for commit in own if commit.monotonic < killed_at}
+    times = [commit.monotonic for commit in own if commit.pid not in old and commit.batches == groups]
+    return min(times) - killed_at if times else None

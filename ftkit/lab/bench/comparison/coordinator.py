@@ -1,0 +1,31 @@
+"""Serve torchft's lighthouse or torchrun's rendezvous store until this process is killed.
+
+Like ftkit's etcd, the coordinator runs in a process that the schedule never kills.
+"""
+
+from __future__ import annotations
+
+import importlib
+import signal
+import socket
+
+from torch._C._distributed_c10d import TCPStore
+
+from ftkit.lab.bench.figures import read_flags
+
+
+def main() -> None:
+    """Start the server that the command line describes."""
+    flags = read_flags()
+    if flags.lighthouse is not None:
+        lighthouse = importlib.import_module("torchft.coordination").LighthouseServer
+        _server = lighthouse(bind=f"127.0.0.1:{flags.port}", **flags.lighthouse)
+    else:
+        # A TCPStore that opens its own socket listens on all interfaces.
+        listener = socket.create_server(("127.0.0.1", flags.port)).detach()
+        _server = TCPStore("127.0.0.1", flags.port, is_master=True, master_listen_fd=listener)
+    signal.pause()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,178 @@
+"""Run one system's replicas on this machine, and kill them according to a schedule."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ftkit.errors import FtkitError
+from ftkit.etcd.embedded import EtcdServer
+from ftkit.lab.bench.comparison.accounting import Commit, read_commits
+from ftkit.lab.bench.comparison.schedule import Schedule
+from ftkit.lab.bench.comparison.systems import System
+from ftkit.lab.bench.figures import Progress, Row
+from ftkit.lab.job import PATIENCE_S, environment
+from ftkit.launcher.guardian import Guardian, kill, processes
+
+_PREPARE_S = 0.2
+"""How many seconds before a kill the victim's processes are looked up."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Run:
+    """The record of one system's run. The times are values of `time.monotonic()`."""
+
+    commits: Sequence[Commit]
+    undisturbed_since: float
+    schedule_since: float
+    """The end of the undisturbed period and the start of the schedule."""
+    killed_at: Sequence[float]
+
+
+class Host:
+    """One command and all of its descendants, which represent one machine.
+
+    The processes are recognized by a temporary folder of their own, which they inherit in `TMPDIR`.
+    """
+
+    def __init__(self, folder: Path, argv: Sequence[str]) -> None:
+        folder.mkdir()
+        self.folder, self._argv = folder, argv
+        self.start()
+
+    def start(self) -> None:
+        """Start the command. Ctrl-C does not reach it, because it runs in a session of its own."""
+        own = {"TMPDIR": str(self.folder), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+        # Variables such as TORCHFT_TIMEOUT_SEC would override the settings that the report states.
+        clean = {k: v for k, v in environment({}).items() if not k.startswith(("TORCHFT_", "PET_"))}
+        with (self.folder / "log").open("ab") as log:
+            self.process = subprocess.Popen(
+                self._argv,
+                env=clean | own,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def pids(self) -> list[int]:
+        """Return the ids of this host's running processes."""
+        return processes("environ", f"TMPDIR={self.folder}\0")
+
+    def check(self) -> None:
+        """Raise FtkitError if the command has exited."""
+        if self.process.poll() is not None:
+            raise FtkitError(f"{self.folder.name} exited with code {self.process.returncode}: {self.tail()}")
+
+    def tail(self) -> str:
+        """Return the last lines of the output."""
+        return "\n".join((self.folder / "log").read_text(errors="replace").splitlines()[-15:])
+
+    def end(self) -> None:
+        """Kill all processes of this host."""
+        self.process.kill()
+        self.process.wait()
+        while pids := self.pids():
+            for pid in pids:
+                kill(pid)
+            time.sleep(0.01)
+
+
+class Job:
+    """The running replicas of one system."""
+
+    def __init__(
+        self, replicas: Sequence[Host], coordinator: Host | None, journal: Path, warm_up_s: float
+    ) -> None:
+        self._replicas, self._coordinator, self._journal = replicas, coordinator, journal
+        self._warm_up_s = warm_up_s
+
+    def measure(self, schedule: Schedule, failure: str, undisturbed_s: float, progress: Progress) -> Run:
+        """Let the job train without faults for `undisturbed_s` seconds, and then apply the schedule."""
+        if not self._wait(lambda commit: commit.batches == schedule.groups):
+            raise FtkitError(f"no step with all replicas within {PATIENCE_S:g} s: {self._replicas[0].tail()}")
+        progress(f"training without faults for {self._warm_up_s + undisturbed_s:g} s")
+        undisturbed_since = time.monotonic() + self._warm_up_s
+        since, killed_at = undisturbed_since + undisturbed_s, []
+        for number, planned in enumerate(schedule.kills, 1):
+            _sleep_until(since + planned.at_s - _PREPARE_S)
+            killed_at.append(self._kill(planned.victim, since + planned.at_s, failure))
+            progress(f"kill {number} of {len(schedule.kills)}: replica {planned.victim}")
+            _sleep_until(killed_at[-1] + schedule.return_after_s)
+            if failure == "host":
+                self._replicas[planned.victim].start()
+            else:
+                self._replicas[planned.victim].process.send_signal(signal.SIGCONT)
+        _sleep_until(since + schedule.seconds)
+        # Only a later step shows how much of the last work was useful.
+        if not self._wait(lambda commit: commit.monotonic > since + schedule.seconds):
+            raise FtkitError(f"training has stopped for {PATIENCE_S:g} s: {self._replicas[0].tail()}")
+        commits = read_commits(self._journal)
+        return Run(
+            commits=commits, undisturbed_since=undisturbed_since, schedule_since=since, killed_at=killed_at
+        )
+
+    def _kill(self, victim: int, at: float, failure: str) -> float:
+        """Kill a replica at the time `at`, prevent its restart, and return the actual time of the kill."""
+        self._check()
+        host = self._replicas[victim]
+        pids = set(host.pids())
+        trainers = pids & {commit.pid for commit in read_commits(self._journal)}
+        if not trainers:
+            raise FtkitError(f"replica {victim} was not training when its kill was due; raise --kill-every")
+        _sleep_until(at)
+        # Suspending the supervisor delays the restart in the same way for every system.
+        host.process.send_signal(signal.SIGSTOP)
+        now = time.monotonic()
+        # The other processes of a lost host die first, because they could otherwise report the failure.
+        for pid in [*(pids - trainers if failure == "host" else ()), *trainers]:
+            kill(pid)
+        if failure == "host":
+            host.end()
+        return now
+
+    def _wait(self, is_wanted: Callable[[Commit], bool]) -> bool:
+        """Wait for a step with some property, and return False if none is logged in time."""
+        deadline = time.monotonic() + PATIENCE_S
+        while not any(map(is_wanted, read_commits(self._journal))):
+            self._check()
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(0.2)
+        return True
+
+    def _check(self) -> None:
+        for host in filter(None, [self._coordinator, *self._replicas]):
+            host.check()
+
+
+@contextlib.contextmanager
+def started(system: System, port: int, groups: int, workload: Row) -> Iterator[Job]:
+    """Start a system's coordinator and replicas. They are killed on exit, even if this process is killed."""
+    folder = Path(tempfile.mkdtemp(prefix="ftkit-bench-"))
+    with Guardian(str(folder), environment({})), contextlib.ExitStack() as stack:
+
+        def start(name: str, argv: Sequence[str]) -> Host:
+            host = Host(folder / name, argv)
+            stack.callback(host.end)
+            return host
+
+        journal, coordinator = folder / "journal.jsonl", None
+        journal.touch()
+        if system.coordinator is None:
+            stack.enter_context(EtcdServer(data_dir=folder / "etcd", client_port=port))
+        else:
+            coordinator = start("coordinator", system.coordinator)
+        flags = [{**workload, "journal": journal, "replica": index} for index in range(groups)]
+        replicas = [start(f"replica-{n}", system.replica(n, flags[n])) for n in range(groups)]
+        yield Job(replicas, coordinator, journal, system.warm_up_s)
+
+
+def _sleep_until(at: float) -> None:
+    time.sleep(max(0.0, at - time.monotonic()))

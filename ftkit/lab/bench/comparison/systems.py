@@ -1,0 +1,127 @@
+"""The command lines and the settings of the systems that are compared.
+
+Each replica has a supervisor, `ftkit launch` or torchrun, which restarts the replica's training process.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ftkit.etcd.ports import free_port
+from ftkit.lab.bench.comparison.schedule import Schedule
+from ftkit.lab.bench.figures import Row, write_flags
+
+FTKIT = {"lease_ttl": 2}
+"""The settings of ftkit that differ from the defaults. This is the shortest lease that ftkit accepts."""
+STANDBY_IMPORTS_S = 3.0
+"""The time that is allowed for the imports of each standby, which start after the first step."""
+LIGHTHOUSE = {"min_replicas": 1, "heartbeat_timeout_ms": 100, "join_timeout_ms": 200, "quorum_tick_ms": 5}
+TORCHFT = {"heartbeat_interval_ms": 10, "gloo_timeout_s": 1, "use_async_quorum": True}
+AGENT = ("--max-restarts=1000000", "--monitor-interval=0.05", "--start-method=fork", "--run-path")
+"""The flags of torchrun. With the last two, a worker is forked from the agent, which has imported torch."""
+RENDEZVOUS = "is_host=0,last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=2"
+"""The settings of torchrun's rendezvous, which accepts only whole seconds."""
+CHECKPOINT_EVERY_S = 0.5
+"""Young's optimal interval, sqrt(2 * stall * time between faults), for a stall of 4 ms and 30 s."""
+SHRINK_AFTER_S = 5.0
+"""If a victim is away for longer than this, torchrun continues without it.
+
+Shrinking and growing restart all ranks twice, so torchrun loses less by waiting for a quick return.
+"""
+
+_HERE = Path(__file__).parent
+_TORCHRUN = ("-m", "torch.distributed.run")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class System:
+    """One way to run the benchmark's job."""
+
+    label: str
+    settings: Row
+    """Everything that differs from the system's defaults, for the report."""
+    coordinator: Sequence[str] | None
+    """The command line of the coordinator, or None for etcd."""
+    replica: Callable[[int, Row], Sequence[str]]
+    """A function from a replica's index and the workload's flags to the command line of its supervisor."""
+    warm_up_s: float = 2.0
+    """The seconds of training before the measurement starts."""
+
+
+def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
+    """Describe ftkit, with each replica under its own `ftkit launch`."""
+    flags = ["--restart-delay=0", "--max-restarts=-1"]
+    flags += [f"--{name.replace('_', '-')}={value}" for name, value in FTKIT.items()]
+    flags += [f"--standby={__package__}.workload,ftkit.data.loader"] if standby else []
+
+    def replica(index: int, workload: Row) -> list[str]:
+        place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
+        launch = ["launch", "--groups=1", *place, f"--etcd=http://127.0.0.1:{port}", *flags]
+        script = [str(_HERE / "with_ftkit.py"), write_flags(**workload)]
+        return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *script]
+
+    return System(
+        label="ftkit with a standby" if standby else "ftkit without a standby",
+        settings={"launch": " ".join(flags)},
+        coordinator=None,
+        replica=replica,
+        warm_up_s=2.0 + STANDBY_IMPORTS_S * schedule.groups * standby,
+    )
+
+
+def torchft(schedule: Schedule, port: int, *, preloaded: bool) -> System:
+    """Describe torchft, with each replica under its own torchrun agent.
+
+    With `preloaded`, the agent imports everything before it forks a worker. Neither torchft nor torchrun has
+    such an option. It gives torchft the equivalent of ftkit's standby.
+    """
+    modules = f"torch._dynamo, torchft, {__package__}.workload"
+    preloading = ("-c", f"import {modules}; from torch.distributed.run import main; main()")
+
+    def replica(index: int, workload: Row) -> list[str]:
+        store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]
+        flags = write_flags(**workload, **TORCHFT, port=port, groups=schedule.groups)
+        agent = [*(preloading if preloaded else _TORCHRUN), *store, *AGENT]
+        return [sys.executable, *agent, str(_HERE / "with_torchft.py"), flags]
+
+    settings = {"lighthouse": LIGHTHOUSE, "manager": TORCHFT, "torchrun": " ".join(AGENT)}
+    return System(
+        label="torchft with preloaded imports" if preloaded else "torchft",
+        settings={**settings, "preloaded": modules} if preloaded else settings,
+        coordinator=_coordinator(port, LIGHTHOUSE),
+        replica=replica,
+    )
+
+
+def torchrun(schedule: Schedule, port: int, *, period_ms: float) -> System:
+    """Describe torch's DDP with checkpoints, with each replica as one node of an elastic torchrun job."""
+    least = schedule.groups - (schedule.return_after_s > SHRINK_AFTER_S)
+    flags = [
+        f"--nnodes={least}:{schedule.groups}",
+        "--rdzv-backend=c10d",
+        f"--rdzv-conf={RENDEZVOUS}",
+        *AGENT,
+    ]
+    every = max(1, round(1e3 * CHECKPOINT_EVERY_S / max(period_ms, 10.0)))
+
+    def replica(index: int, workload: Row) -> list[str]:
+        place = [f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=goodput", "--local-addr=127.0.0.1"]
+        script = [str(_HERE / "with_torchrun.py"), write_flags(**workload, checkpoint_every_steps=every)]
+        # With the agents' shared store, restarted workers would read the addresses of their predecessors.
+        own_store = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"]
+        return [*own_store, sys.executable, *_TORCHRUN, *place, *flags, *script]
+
+    saving = f"every {every} steps, with torch.save in a background thread and without fsync"
+    return System(
+        label="torchrun with checkpoints",
+        settings={"torchrun": " ".join(flags), "checkpoints": saving},
+        coordinator=_coordinator(port, None),
+        replica=replica,
+    )
+
+
+def _coordinator(port: int, lighthouse: Row | None) -> list[str]:
+    return [sys.executable, "-m", f"{__package__}.coordinator", write_flags(port=port, lighthouse=lighthouse)]

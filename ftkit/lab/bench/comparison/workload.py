@@ -1,0 +1,86 @@
+"""The model, the data and the training step that all systems share.
+
+The computation is real, but a sleep pads each step to a fixed period. Each replica therefore behaves as if it
+had a device of its own. It does not become faster while another replica is dead, and it does not become
+slower while another process imports torch.
+
+This module imports almost nothing of ftkit, because its imports count towards the other systems' restarts.
+"""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+TEXT_BYTES = 500_000
+COMPUTE_SHARE = 0.7
+"""The part of the period that the forward and backward passes take at least.
+
+The rest is available for averaging the gradients, the commit and the update. Any longer wait delays the step.
+"""
+
+
+def end_of_backward(started: float, previous_end: float, period_s: float) -> float:
+    """Return the time at which a step's backward pass may end, given the start of its forward pass."""
+    return max(started + COMPUTE_SHARE * period_s, previous_end + period_s)
+
+
+class Workload:
+    """One replica's model, optimizer and dataset, built from the JSON object on the command line."""
+
+    def __init__(self) -> None:
+        self.flags: dict[str, Any] = json.loads(sys.argv[1])
+        sys.path.append(self.flags["scripts"])
+        tiny_lm = importlib.import_module("tiny_lm")
+        torch.manual_seed(0)
+        self.model = tiny_lm.LanguageModel(**self.flags["model"])
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
+        self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), self.flags["model"]["context"])
+        self._end = 0.0
+        self.model.bytes.register_forward_hook(self._pad)
+
+    def _pad(self, _module: nn.Module, _inputs: object, embedded: torch.Tensor) -> None:
+        """Delay the end of the backward pass. The embedding runs first, so its gradient is computed last."""
+        end = self._end = end_of_backward(time.monotonic(), self._end, self.flags["period_ms"] / 1e3)
+        embedded.register_hook(lambda _: time.sleep(max(0.0, end - time.monotonic())))  # type: ignore[no-untyped-call]
+
+    def batches(self, sampler: DistributedSampler[int], first_epoch: int) -> Iterator[torch.Tensor]:
+        """Yield batches from torch's DataLoader without end."""
+        loader = DataLoader(self.dataset, self.flags["batch_size"], sampler=sampler, drop_last=True)
+        for epoch in itertools.count(first_epoch):
+            sampler.set_epoch(epoch)
+            yield from loader
+
+    def train(self, model: nn.Module, optimizer: Any, batch: torch.Tensor) -> float:
+        """Run one step with a system's wrappers of the model and the optimizer, and return the loss."""
+        optimizer.zero_grad()
+        loss = model(batch)
+        loss.backward()
+        optimizer.step()
+        return float(loss.detach())
+
+    def log(self, step: int, batches: int, loss: float) -> None:
+        """Append a committed step to the journal, with one write so that a kill cannot truncate the line."""
+        line = {"monotonic": time.monotonic(), "step": step, "batches": batches, "loss": loss}
+        line |= {"replica": self.flags["replica"], "pid": os.getpid()}
+        with open(self.flags["journal"], "ab", buffering=0) as journal:
+            journal.write(json.dumps(line).encode() + b"\n")
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the model and the optimizer."""
+        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a result of `state_dict`."""
+        self.model.load_state_dict(state["model"])
+        self.optimizer.load_state_dict(state["optimizer"])

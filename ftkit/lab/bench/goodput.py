@@ -1,0 +1,174 @@
+"""`ftkit bench goodput`: compare the useful throughput of ftkit, torchft and torchrun under the same kills.
+
+The systems run one after the other. Each system first trains without faults, which gives its undisturbed
+rate. It then trains under the schedule of kills. The package `comparison` holds the parts of the benchmark.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import importlib.util
+import os
+import statistics
+import subprocess
+import sys
+from argparse import Namespace
+from dataclasses import asdict
+from functools import partial
+
+from ftkit.errors import ConfigError, FtkitError
+from ftkit.etcd.ports import free_port
+from ftkit.lab.bench.comparison import systems
+from ftkit.lab.bench.comparison.accounting import Timeline, back_after_s, useful
+from ftkit.lab.bench.comparison.job import Run, started
+from ftkit.lab.bench.comparison.plot import Curve, as_svg
+from ftkit.lab.bench.comparison.schedule import KILL_WITHIN, Schedule, draw
+from ftkit.lab.bench.figures import Progress, Row, chosen, median
+from ftkit.lab.job import find_script
+
+MODEL = {"width": 128, "layers": 2, "context": 64}
+"""The size of the language model in `scripts/tiny_lm.py`, which gives 470,000 parameters."""
+BATCH_SIZE = 4
+PLOT_POINTS = 360
+INSTALL = (
+    "pip install torchft-nightly opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1"
+)
+
+
+def measure(args: Namespace, progress: Progress) -> Row:
+    """Run each system under the same schedule, and return one row of results per system."""
+    _check(args)
+    schedule = draw(
+        args.seed,
+        **chosen(args, "groups", "kills"),
+        every_s=args.kill_every,
+        return_after_s=args.return_after,
+    )
+    workload = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": args.period_ms}
+    describe = {
+        "ftkit": partial(systems.ftkit, standby=True),
+        "ftkit-cold": partial(systems.ftkit, standby=False),
+        "torchft": partial(systems.torchft, preloaded=False),
+        "torchft-preloaded": partial(systems.torchft, preloaded=True),
+        "torchrun": partial(systems.torchrun, period_ms=args.period_ms),
+    }
+    notes: Row = {}
+    names = list(args.systems)
+    if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
+        notes["skipped"] = f"torchft was skipped because {why_not}; install it with: {INSTALL}"
+        names = [name for name in names if not name.startswith("torchft")]
+        if not names:
+            raise ConfigError(notes["skipped"])
+        progress(notes["skipped"])
+    rows, each, curves = [], [], []
+    for number, name in enumerate(names, 1):
+        port = free_port()
+        system = describe[name](schedule, port)
+        notes[f"settings_{name.replace('-', '_')}"] = system.settings
+        progress(f"{system.label} ({number} of {len(names)}): starting {args.groups} replicas")
+        try:
+            with started(system, port, args.groups, {**workload, "scripts": find_script().parent}) as job:
+                run = job.measure(
+                    schedule, args.failure, args.undisturbed, lambda text: progress(f"  {text}")
+                )
+            row, kills, lost_s = evaluate(run, schedule)
+        except FtkitError as error:
+            rows.append({"system": name, "error": f"{name}: {error}"})
+            continue
+        rows.append({"system": name, **row})
+        each += [{"system": name, **kill} for kill in kills]
+        curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
+        progress(f"  {row['share_percent']}% of its undisturbed rate")
+    if args.plot and curves:
+        args.plot.write_text(as_svg(curves, schedule))
+    return {
+        "bench": "goodput",
+        **chosen(args, "groups", "failure", "seed"),
+        "kill_every_s": args.kill_every,
+        "return_after_s": args.return_after,
+        "undisturbed_s": args.undisturbed,
+        **workload,
+        "cores": len(os.sched_getaffinity(0)),
+        "versions": _versions(),
+        **notes,
+        "schedule": [asdict(kill) for kill in schedule.kills],
+        "rows": rows,
+        "unavoidable_loss_percent": _percent(schedule.unavoidable_loss),
+        "loss_over_torchft": _over_torchft(rows),
+        "each": each,
+    }
+
+
+def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]:
+    """Return the results of a run, the results of each kill, and the curve of the lost seconds."""
+    timeline = Timeline(useful(run.commits), schedule.groups)
+    since, until = run.schedule_since, run.schedule_since + schedule.seconds
+    undisturbed, disturbed = timeline.rate(run.undisturbed_since, since), timeline.rate(since, until)
+    kills: list[Row] = []
+    for number, (planned, at) in enumerate(zip(schedule.kills, run.killed_at, strict=True)):
+        start, end = since + number * schedule.every_s, since + (number + 1) * schedule.every_s
+        back_s = back_after_s(run.commits, planned.victim, at, schedule.groups)
+        kills.append(
+            {
+                "victim": planned.victim,
+                "at_s": round(at - since, 3),
+                "lost_s": round(timeline.lost_s([start, end], undisturbed)[1], 3),
+                "pause_s": round(timeline.longest_pause_s(at, end), 3),
+                "back_after_s": None if back_s is None else round(back_s, 3),
+            }
+        )
+    backs = [kill["back_after_s"] for kill in kills]
+    row = {
+        "undisturbed_samples_per_s": round(BATCH_SIZE * undisturbed, 2),
+        "samples_per_s": round(BATCH_SIZE * disturbed, 2),
+        "share_percent": _percent(disturbed / undisturbed),
+        "loss_percent": _percent(1 - disturbed / undisturbed),
+        "absent_percent": _percent(timeline.missing_batches(since, until) / undisturbed / schedule.seconds),
+        "pause_s": median([kill["pause_s"] for kill in kills]),
+        "back_after_s": None if None in backs else median(backs),
+        "nats_per_byte": round(statistics.fmean(step.loss for step in timeline.steps[-50:]), 2),
+    }
+    times = [since + schedule.seconds * n / PLOT_POINTS for n in range(PLOT_POINTS + 1)]
+    return row, kills, timeline.lost_s(times, undisturbed)
+
+
+def _check(args: Namespace) -> None:
+    """Raise ConfigError for arguments that would make the run fail after minutes."""
+    if args.kills < 1:
+        raise ConfigError(f"--kills {args.kills}: must be at least 1")
+    for flag, value in (("--kill-every", args.kill_every), ("--undisturbed", args.undisturbed)):
+        if not 1 <= value < 1e6:
+            raise ConfigError(f"{flag} {value:g}: must be a number of seconds, at least 1")
+    longest = args.kill_every * (1 - KILL_WITHIN[1])
+    if not 0 <= args.return_after <= longest:
+        raise ConfigError(
+            f"--return-after {args.return_after:g}: must be between 0 and {longest:g}, so that each victim "
+            f"returns within its interval of --kill-every {args.kill_every:g}"
+        )
+    if args.plot and (args.plot.suffix != ".svg" or not os.access(args.plot.parent, os.W_OK)):
+        raise ConfigError(f"--plot {args.plot}: must be an .svg file in a folder that exists and is writable")
+
+
+def _why_no_torchft() -> str:
+    """Return the reason why torchft cannot be used, or "" if it can."""
+    if importlib.util.find_spec("torchft") is None:
+        return "it is not installed"
+    tried = subprocess.run([sys.executable, "-c", "import torchft"], capture_output=True, text=True)
+    last_line = tried.stderr.strip().rpartition("\n")[2]
+    return f"importing it fails ({last_line})" if tried.returncode else ""
+
+
+def _versions() -> dict[str, str]:
+    wanted = ("torch", "torchft", "torchft-nightly")
+    return {name: found.version for name in wanted for found in importlib.metadata.distributions(name=name)}
+
+
+def _over_torchft(rows: list[Row]) -> dict[str, float]:
+    """Return each other system's loss divided by torchft's loss."""
+    losses = {row["system"]: row["loss_percent"] for row in rows if "error" not in row}
+    peer = losses.pop("torchft", 0.0)
+    return {name: round(loss / peer, 2) for name, loss in losses.items() if peer > 0}
+
+
+def _percent(fraction: float) -> float:
+    return round(100 * fraction, 2)

@@ -1,0 +1,175 @@
+"""`ftkit bench goodput`: its schedule, its accounting, and short whole runs. No duration is asserted."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from xml.etree import ElementTree
+
+import msgspec
+import pytest
+
+from ftkit.cli.main import main
+from ftkit.lab.bench import goodput
+from ftkit.lab.bench.comparison.accounting import Commit, back_after_s, read_commits, useful
+from ftkit.lab.bench.comparison.job import Run
+from ftkit.lab.bench.comparison.plot import Curve, as_svg
+from ftkit.lab.bench.comparison.schedule import Kill, Schedule, draw
+from ftkit.lab.bench.comparison.workload import end_of_backward
+from ftkit.launcher.guardian import processes
+
+ONE_KILL = Schedule(groups=3, every_s=30.0, return_after_s=1.0, kills=(Kill(5.0, 2),))
+COMMAND = (sys.executable, "-m", "ftkit.cli.main", "bench", "goodput")
+
+
+def train(since: float, first_step: int, steps: int, replicas: int, pid: int = 10) -> list[Commit]:
+    """Return the records of replicas that commit a step every 0.1 s after the time `since`."""
+    return [
+        Commit(monotonic=since + (n + 1) / 10, step=first_step + n, batches=replicas, replica=r, pid=pid + r)
+        for n in range(steps)
+        for r in range(replicas)
+    ]
+
+
+def evaluate(after_the_kill: list[Commit]):
+    """Evaluate a run whose schedule starts at 10 s, and whose replica 2 is killed at 15 s, after step 150."""
+    commits = train(0.0, 1, 150, 3) + after_the_kill
+    return goodput.evaluate(
+        Run(commits=commits, undisturbed_since=1.0, schedule_since=10.0, killed_at=[15.01]), ONE_KILL
+    )
+
+
+def test_a_seed_determines_the_schedule():
+    """All systems, and all runs with one seed, must suffer the same kills."""
+    first, again, other = (draw(s, groups=3, kills=6, every_s=30, return_after_s=1) for s in (0, 0, 1))
+    assert first == again != other
+    assert [kill.at_s // 30 for kill in first.kills] == [0, 1, 2, 3, 4, 5]
+    victims = [kill.victim for kill in first.kills]
+    assert sorted(victims[:3]) == sorted(victims[3:]) == [0, 1, 2]
+    assert first.unavoidable_loss == pytest.approx(1 / 90)
+
+
+def test_an_absent_replica_costs_its_share_of_the_time():
+    """One of three replicas is away for 3 s, which equals 1 s of the whole job."""
+    row, (kill,), lost_s = evaluate(train(15.0, 151, 30, 2) + train(18.0, 181, 300, 3, pid=20))
+    assert (row["undisturbed_samples_per_s"], row["samples_per_s"]) == (120, 116)
+    assert row["loss_percent"] == row["absent_percent"] == 3.33
+    assert (kill["lost_s"], kill["pause_s"], kill["back_after_s"]) == (1.0, 0.1, 3.09)
+    assert (lost_s[0], lost_s[-1]) == pytest.approx((0.0, 1.0))
+
+
+def test_steps_that_were_rolled_back_do_not_count():
+    """A restart of 4 s that also discards 20 steps costs 6 s."""
+    row, (kill,), _ = evaluate(train(19.0, 131, 300, 3, pid=20))
+    assert (row["share_percent"], row["absent_percent"]) == (80, 0)
+    assert (kill["lost_s"], kill["pause_s"]) == (6.0, 6.1)
+
+
+def test_steps_that_were_discarded_and_not_yet_repeated_do_not_count():
+    kept = useful(train(0.0, 1, 10, 2) + train(5.0, 4, 2, 2))
+    assert [(step.step, step.monotonic > 5) for step in kept] == [(n, n > 3) for n in range(1, 6)]
+
+
+def test_a_victim_that_never_returns_is_reported():
+    """The killed process may still log the step that it had committed, which is not a return."""
+    commits = train(0.0, 1, 10, 3) + train(1.0, 11, 10, 2)
+    assert back_after_s(commits, victim=2, killed_at=0.95, groups=3) is None
+
+
+def test_a_line_that_is_still_being_written_is_ignored(tmp_path):
+    commit = Commit(monotonic=1.0, step=1, batches=3)
+    (tmp_path / "journal").write_bytes(msgspec.json.encode(commit) + b'\n{"monot')
+    assert read_commits(tmp_path / "journal") == [commit]
+
+
+def test_the_padding_hides_short_waits_but_not_pauses():
+    """Otherwise the survivors would speed up while a replica is dead, or would catch up after a pause."""
+    assert end_of_backward(10.005, 10.0, 0.1) == end_of_backward(10.025, 10.0, 0.1) == pytest.approx(10.1)
+    assert end_of_backward(12.0, 10.0, 0.1) == pytest.approx(12.07)
+
+
+def test_the_chart_labels_each_system_with_its_share_without_overlaps():
+    losses = {"ftkit": 0.3, "torchft": 0.6, "torchrun": 9.0}
+    curves = [Curve(system=name, label=name, lost_s=[0.0, lost, lost]) for name, lost in losses.items()]
+    texts = [item for item in ElementTree.fromstring(as_svg(curves, ONE_KILL)) if "%" in (item.text or "")]
+    assert [text.text.split("%")[0] for text in texts] == ["99.0", "98.0", "70.0"]
+    assert float(texts[0].get("y")) - float(texts[1].get("y")) >= 30
+
+
+@pytest.fixture
+def refusal(capsys):
+    """Run the benchmark in this process with flags that it must refuse, and return its message."""
+
+    def run(words: str) -> str:
+        before = signal.getsignal(signal.SIGTERM)
+        try:
+            assert main(["bench", "goodput", *words.split()]) == 2
+        finally:
+            signal.signal(signal.SIGTERM, before)
+        return capsys.readouterr().err
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["--kills 0", "--kill-every nan", "--undisturbed 0", "--return-after 29", "--plot missing/chart.svg"],
+)
+def test_invalid_flags_are_refused_before_the_run(refusal, words):
+    assert words in refusal(words)
+
+
+def test_a_missing_torchft_is_reported_with_the_command_that_installs_it(refusal, monkeypatch):
+    monkeypatch.setitem(sys.modules, "torchft", None)
+    assert "not installed; install it with: pip install torchft-nightly" in refusal("--systems torchft")
+
+
+@pytest.fixture
+def folder():
+    """A temporary folder with a path that is short enough for Unix sockets."""
+    with tempfile.TemporaryDirectory() as name:
+        yield Path(name)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("failure", ["process", "host"])
+def test_every_system_trains_and_recovers_from_a_kill(folder, tmp_path, failure):
+    words = "--groups 2 --systems ftkit,torchft,torchrun --kills 1 --kill-every 30 --undisturbed 2 --json"
+    command = [*COMMAND, *words.split(), "--failure", failure, "--plot", tmp_path / "chart.svg"]
+    found = json.loads(subprocess.check_output(command, env={**os.environ, "TMPDIR": str(folder)}))
+    rows = {row["system"]: row for row in found["rows"]}
+    assert ("torchft" in rows) == ("skipped" not in found) == bool(importlib.util.find_spec("torchft"))
+    for row in rows.values():
+        assert row["back_after_s"] > found["return_after_s"]
+        assert row["nats_per_byte"] < 3.5, "the untrained model has a loss of more than 5.5"
+    assert rows["ftkit"]["absent_percent"] > 0 == rows["torchrun"]["absent_percent"]
+    assert rows["torchrun"]["pause_s"] > found["return_after_s"]
+    assert "torchrun with checkpoints" in (tmp_path / "chart.svg").read_text()
+    assert not processes("environ", str(folder))
+    assert not list(folder.glob("ftkit-*"))
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_an_interrupted_benchmark_leaves_no_process_behind(folder, number):
+    """The interruption comes while a launcher is suspended, so that launcher cannot exit by itself."""
+    words = "--groups 2 --systems ftkit-cold --kill-every 8 --return-after 6 --undisturbed 1"
+    env = {**os.environ, "TMPDIR": str(folder)}
+    with subprocess.Popen([*COMMAND, *words.split()], env=env, stderr=subprocess.PIPE, text=True) as bench:
+        assert any("kill 1 of" in line for line in bench.stderr)
+        bench.send_signal(number)
+    deadline = time.monotonic() + 30
+    while processes("environ", str(folder)) and time.monotonic() < deadline:
+        time.sleep(0.1)
+    assert not processes("environ", str(folder))
+    assert not list(folder.glob("ftkit-*"))
