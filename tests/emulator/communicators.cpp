@@ -18,6 +18,7 @@ struct Config { size_t size; unsigned magic, version; int blocking; };
 
 // The microseconds that this thread sleeps instead of yielding, while it waits for a call in progress.
 thread_local int poll_pause_us = 0;
+thread_local bool has_polled = false;
 
 bool is_blocking(Config* config, bool otherwise) {
   static int forced = setting("NCCL_COMM_BLOCKING", -1);
@@ -93,6 +94,7 @@ int ncclGetUniqueId(Id* id) {
 
 int ncclCommInitRankConfig(Comm** made, int size, Id id, int rank, Config* config) {
   Comm* comm = *made = new Comm{id.name, rank, size, device_index(), is_blocking(config, true)};
+  Activity activity(Activity::INIT, *comm);
   int result = run_job({comm}, [comm, init = Initialization()] { return init.run(*comm, !comm->blocking); });
   return comm->blocking ? comm->state = result : result;
 }
@@ -104,6 +106,7 @@ int ncclCommInitRank(Comm** made, int size, Id id, int rank) {
 // The parent reports the progress, and `made` stays null until the new communicator is complete.
 int ncclCommSplit(Comm* comm, int color, int key, Comm** made, Config* config) {
   if (!comm) return INVALID_ARGUMENT;
+  Activity activity(Activity::INIT, *comm);
   if (int error = refusal(*comm)) return error;
   *made = nullptr;
   return run_job({comm}, [=, init = Initialization(), blocking = is_blocking(config, comm->blocking)] {
@@ -125,6 +128,7 @@ int ncclCommSplit(Comm* comm, int color, int key, Comm** made, Config* config) {
 // value therefore keeps seeing ncclInProgress.
 int ncclCommGetAsyncError(Comm* comm, int* state) {
   poll_pause_us = std::clamp(poll_pause_us + poll_pause_us / 4, 50, 2000);
+  has_polled = true;
   if (!comm) return INVALID_ARGUMENT;
   int now = comm->used().state;
   *state = now == SUCCESS ? comm->network_error.load() : now;
@@ -139,7 +143,9 @@ int ncclCommGetAsyncError(Comm* comm, int* state) {
 }
 
 // torch polls a call in progress in a loop that only yields. That would take a whole core from the other ranks.
-int sched_yield() noexcept { return poll_pause_us ? usleep(poll_pause_us) : syscall(SYS_sched_yield); }
+int sched_yield() noexcept {
+  return std::exchange(has_polled, false) && poll_pause_us ? usleep(poll_pause_us) : syscall(SYS_sched_yield);
+}
 
 int ncclCommCount(Comm* comm, int* size) { return *size = comm->used().size, SUCCESS; }
 int ncclCommUserRank(Comm* comm, int* rank) { return *rank = comm->used().rank, SUCCESS; }

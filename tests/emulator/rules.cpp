@@ -65,12 +65,19 @@ const char* broken_rule(const Activity& a, const Activity& b) {
   if (is_poll(a) && is_poll(b)) return same_comm && either(Activity::RELEASING_POLL) ? "poll" : nullptr;
   if (is_poll(a) || is_poll(b)) return nullptr;
 
+  // The rest of a non-blocking initialization runs on NCCL's own thread and launches no collective, so the
+  // documentation does not forbid other calls meanwhile. It may synchronize the device and deadlock with them
+  // (NVIDIA/nccl issue 1082). Only a non-blocking communicator can then be aborted (usage/communicators.rst).
+  for (auto [init, other] : {std::pair(&a, &b), std::pair(&b, &a)})
+    if (init->kind == Activity::INIT && init->in_background) return other->comm.blocking ? "init" : nullptr;
+
   // The rule for aborts covers the other communicators too. Two aborts may overlap, because each of them
   // waits for the kernels of the other communicator (NVIDIA/nccl issue 1013).
   if (is_abort(a) || is_abort(b)) return is_abort(a) == is_abort(b) ? nullptr : "abort-beside";
 
   // usage/threadsafety.rst: threads must not issue operations in parallel, either to one communicator or to
   // communicators of one device. env.rst, NCCL_LAUNCH_RACE_FATAL: such a race leaves the launch order undefined.
+  // A non-blocking launch belongs to the thread that issued it until it has left the state "in progress".
   return either(Activity::INIT) ? "init" : "threads";
 }
 
