@@ -2,15 +2,55 @@
 
 The emulator needs g++ and a torch build for CUDA 13. torch's own code runs unchanged: its allocator, its
 streams, autograd's threads, FSDP2 and its NCCL classes. Only the layers below are replaced: the CUDA runtime
-(cuda.cpp), NCCL (nccl.cpp) and the kernels (kernels.py). This finds wrong calls, tensors on the wrong device,
-results that are read too early, and hangs. It shows nothing about speed, drivers or the real NCCL.
+(cuda.cpp), the kernels (kernels.py) and NCCL (the other C++ files). This finds wrong calls, tensors on the
+wrong device, results that are read too early, and hangs. It shows nothing about speed or drivers. Unlike on a
+GPU, a kernel other than NCCL's blocks the CPU until the earlier work on its stream has ended.
+
+The emulated NCCL follows the source of NCCL 2.29 and 2.30:
+
+* The first use of an algorithm, or of a direction between two ranks, connects to the peers. The host waits
+  for them, and a dead peer makes it wait until an abort. The size of a collective selects the algorithm.
+* Each call on a non-blocking communicator runs on a new thread and reports ncclInProgress.
+* An initialization, an abort and a destruction take time, and they wait for all work on the device.
+* NCCL_RUNTIME_CONNECT, NCCL_CUMEM_ENABLE, NCCL_COMM_BLOCKING and NCCL_LAUNCH_ORDER_IMPLICIT are read once per
+  process. NCCL_HOSTID makes a process appear to be on another host.
+
+Settings (environment variables):
+
+  EMULATED_NCCL_INIT_MS        duration of an initialization with peers (default: 50; also named INIT_MS)
+  EMULATED_NCCL_LAUNCH_US      duration of a launch; a larger value exposes more races (default: 100)
+  EMULATED_NCCL_PROXY_POLL_MS  longest wait of an abort or a destruction for NCCL's threads (default: 500)
+  EMULATED_NCCL_STUCK_MS       limit of the rule "stuck" (default: 10000)
+  EMULATED_NCCL_ALLOW          comma-separated rules that this process may break
+
+Faults (create the file $EMULATED_NETWORK/FAULT.PID, or call `inject` in control.py):
+
+  break                   the running or next kernel gets a network error and waits until an abort
+  break-nonblocking       the same, but only on a non-blocking communicator
+  die-while-forming       the process exits in an initialization, before it has met the other ranks
+  die-while-initializing  the process exits in an initialization, after it has met the other ranks
+  die-while-connecting    the process exits when it connects an algorithm or a pair of ranks
+
+Rules (rules.cpp cites the sources). The run fails if any process breaks one, even a process that is killed
+later. Under pytest, the test during which that happened reports an error too.
+
+  order         all devices launch their operations in one global order
+  threads       two threads do not launch or destroy on one device at the same time
+  init          no other thread uses a device during the call that initializes a communicator, and no other
+                thread uses a blocking communicator while a non-blocking initialization is in progress
+  abort         no other thread uses a communicator during its abort
+  abort-beside  no other thread launches, initializes or destroys on a device during an abort
+  poll          two threads do not poll a communicator at the moment when its call completes
+  stuck         an initialization, abort or destruction does not wait indefinitely for another communicator
+
+The checker sees only the overlaps and orders that occur in a run, so a run that passes is no proof.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -20,6 +60,7 @@ from violations import Violations
 
 HERE = Path(__file__).resolve().parent
 BUILD = HERE.parents[1] / "build" / "emulator"
+MODULES = ("kernels", "violations", "pytest_plugin")
 PLUGINS = """\
 [torch.backends]
 emulator = emulated_kernels:install
@@ -28,26 +69,38 @@ emulator = emulated_pytest_plugin
 """
 
 
+def install_plugins() -> None:
+    """Install the kernels as a torch plugin, and the check after each test as a pytest plugin."""
+    files = {f"emulated_{name}.py": (HERE / f"{name}.py").read_text() for name in MODULES}
+    files["emulated_kernels-0.dist-info/METADATA"] = "Name: emulated_kernels\nVersion: 0\n"
+    files["emulated_kernels-0.dist-info/entry_points.txt"] = PLUGINS
+    for name, text in files.items():
+        path = BUILD / name
+        if not path.exists() or path.read_text() != text:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+
+
 def build() -> Path:
-    """Compile the library unless it is up to date, and install the kernels next to it as a torch plugin."""
-    library, plugin = BUILD / "libcuda.so.1", BUILD / "emulated_kernels-0.dist-info"
-    sources = [p for p in HERE.glob("*.*") if not p.name.startswith("test_")]
-    if library.exists() and all(p.stat().st_mtime < library.stat().st_mtime for p in sources):
+    """Compile the library unless it is up to date."""
+    library, units = BUILD / "libcuda.so.1", sorted(HERE.glob("*.cpp"))
+    if library.exists() and all(
+        p.stat().st_mtime < library.stat().st_mtime for p in [*units, *HERE.glob("*.h")]
+    ):
         return library
-    plugin.mkdir(parents=True, exist_ok=True)
-    (plugin / "METADATA").write_text("Name: emulated_kernels\nVersion: 0\n")
-    (plugin / "entry_points.txt").write_text(PLUGINS)
-    for module in ("kernels", "violations", "pytest_plugin"):
-        shutil.copy(HERE / f"{module}.py", BUILD / f"emulated_{module}.py")
+    draft = BUILD / f"{os.getpid()}.so"  # Running processes keep the old library.
     flags = ["-std=c++20", "-O1", "-shared", "-fPIC", f"-Wl,-soname,{library.name}"]
-    # One translation unit compiles the standard headers only once. Running processes keep the old library.
-    unit, draft = (
-        "".join(f'#include "{p}"\n' for p in sorted(HERE.glob("*.cpp"))),
-        BUILD / f"{os.getpid()}.so",
-    )
-    subprocess.run(["g++", *flags, "-x", "c++", "-", "-o", draft], input=unit, text=True, check=True)
-    draft.replace(library)
-    return library
+    source = "".join(f'#include "{unit}"\n' for unit in units)  # The standard headers are then compiled once.
+    subprocess.run(["g++", *flags, "-x", "c++", "-", "-o", draft], input=source, text=True, check=True)
+    return draft.replace(library)
+
+
+def run(command: list[str], env: dict[str, str]) -> int:
+    """Run the command to its end. A signal ends only the command, so the violations are still printed."""
+    with subprocess.Popen(command, env=os.environ | env) as process:
+        signal.signal(signal.SIGTERM, lambda *_: process.terminate())
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # The terminal sends this signal to the command too.
+        return process.wait()
 
 
 def main() -> int:
@@ -55,14 +108,15 @@ def main() -> int:
     parser.add_argument("--gpus", type=int, default=1, help="how many there seem to be (default: 1)")
     parser.add_argument("command", nargs=argparse.PARSER)
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="nccl-") as network:
+    install_plugins()
+    with tempfile.TemporaryDirectory(prefix="nccl-", ignore_cleanup_errors=True) as network:
         env = {
             "LD_PRELOAD": str(build()),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(BUILD), os.environ.get("PYTHONPATH")])),
             "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(args.gpus))),
             "EMULATED_NETWORK": network,
         }
-        code = subprocess.run(args.command, env=os.environ | env).returncode
+        code = run(args.command, env)
         found = Violations(Path(network)).new()
     if found:
         print("FAILED: the command broke NCCL's rules.", *found, sep="\n\n", file=sys.stderr)
