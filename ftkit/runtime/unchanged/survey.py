@@ -159,7 +159,7 @@ class Survey:
             candidate.skips = max(0, candidate.skips - 1)
         self._offer(
             {name: r for name, r in self.regions.items() if r.key in unchanged and r.exists},
-            anew=bool(written),
+            force=bool(written),
         )
         if written or not all(map(self.checksums.has, unchanged.values())):
             self._start(partial(self.checksums.learn, unchanged.values(), written))
@@ -184,15 +184,15 @@ class Survey:
                 for region in filter(None, map(Region.of, plain_tensors([parameter]))):
                     yield parameter, region
 
-    def _offer(self, regions: dict[str, Region], *, anew: bool) -> None:
+    def _offer(self, regions: dict[str, Region], *, force: bool) -> None:
         """Tell the transport which tensors new replicas may download.
 
         Each update makes waiting spare replicas compare their copies again, so an identical list is not sent
-        twice. `anew` forces an update. It is set when a tensor that looked unchanged has been written to.
+        twice. `force` sends it anyway, and is set when a tensor that looked unchanged has been written to.
         """
         names = {region.key: name for name, region in reversed(regions.items())}  # tied weights count once
         offered: dict[str, object] = {name: key for key, name in names.items()}
-        if anew or offered != self._offered:
+        if force or offered != self._offered:
             self._offered = offered
             self.transport.offer({name: _Offered(regions[name], self.checksums) for name in sorted(offered)})
 
