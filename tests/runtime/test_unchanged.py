@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
-import threading
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -202,9 +201,7 @@ def test_only_tensors_that_stay_the_same_are_offered(monkeypatch):
                 sum(model[name].sum() for name in trained).backward()
                 loose["average"].data.mul_(0.9)
                 survey.step_ended()
-                for thread in threading.enumerate():
-                    if thread.name == "ftkit-checksums":
-                        thread.join()
+                survey.wait()
             into = {name: torch.zeros(4 * SIZE, dtype=torch.uint8) for name in survey.regions}
             names = joiner.fetch_offer(source.address, into, deadline_s=60)[1]
             assert all(torch.equal(into[name], survey.regions[name].memory()) for name in names)

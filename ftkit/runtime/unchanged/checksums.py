@@ -22,7 +22,7 @@ from functools import cached_property
 import numpy as np
 import torch
 
-from ftkit.runtime.unchanged.region import Region
+from ftkit.runtime.unchanged.region import Region, new_buffer
 from ftkit.runtime.unchanged.writes import WriteWatch, inner_pages, shared_mappings
 from transport.state.manifest import DEFAULT_CHUNK, checksum
 
@@ -30,6 +30,12 @@ REST = 3
 """After each bit of work, `reread` sleeps this many times as long as the work took.
 
 With a value of 3, it uses at most a quarter of a CPU core.
+"""
+
+FIRST_REST_S = 0.05
+"""The seconds that `reread` sleeps before it begins.
+
+It starts at the end of a step that has compared the states, and would otherwise delay that slow step further.
 """
 
 
@@ -121,6 +127,10 @@ class Checksums:
         """Return whether checksums were computed for a region, even if they are out of date."""
         return region.key in self._entries
 
+    def tracks(self, tensor: torch.Tensor) -> bool:
+        """Return whether checksums were computed for a plain tensor, even if they are out of date."""
+        return (tensor.device, tensor.data_ptr(), tensor.nbytes) in self._entries
+
     def likely(self, region: Region) -> Sequence[bytes] | None:
         """Return a tensor's cached checksums if they are probably still valid, and otherwise None.
 
@@ -144,7 +154,7 @@ class Checksums:
         missing = [region for region in wanted if not self.has(region)]
         if not missing or self._piece_bytes % 8 or self._closed.is_set() or not self._watch.is_available:
             return
-        shared, buffer = shared_mappings(), memoryview(bytearray(self._piece_bytes))
+        shared, buffer = shared_mappings(), new_buffer(self._piece_bytes)
         for region in missing:
             if stop() or self._closed.is_set():
                 return
@@ -158,7 +168,8 @@ class Checksums:
 
     def reread(self) -> None:
         """Read all tensors again, slowly, and forget the checksums that no longer match the memory."""
-        self.has_served_digest, buffer = False, memoryview(bytearray(self._piece_bytes))
+        self.has_served_digest, buffer = False, new_buffer(self._piece_bytes)
+        self._closed.wait(FIRST_REST_S)
         for key, entry in list(self._entries.items()):
             with suppress(OSError):
                 if self._read(entry.region, buffer, rest=REST) != entry:

@@ -10,6 +10,7 @@ tensors or other content.
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 import threading
@@ -99,6 +100,7 @@ class CopyAhead:
         thread.start()
         try:
             mailbox.wait(lambda: self._is_prepared or mailbox.fatal or rank.leaving)
+            gc.collect(1)  # otherwise the startup's young objects are collected while the others wait
             yield
         finally:
             self._stopping = True
@@ -156,7 +158,7 @@ class CopyAhead:
             return False
         self._failures, self.source_seen_at = 0, time.monotonic()
         if offer != self._copied:
-            self._copied = offer
+            self._copied, survey.skips_step = offer, True
             # The heal and the first vote need these checksums, while the other replicas wait.
             unchanged = [*survey.frozen, *(regions[key] for key in copied)]
             survey.checksums.learn(unchanged, stop=lambda: self._stopping)

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 
 from transport.near import read_process
@@ -25,6 +26,15 @@ Their checksums are not cached, but computed whenever they are needed.
 """
 
 _SAMPLES = 64
+
+
+def new_buffer(nbytes: int) -> memoryview:
+    """Allocate a buffer without writing to it.
+
+    A `bytearray` is filled with zeros while its thread holds the GIL. For 8 MiB, that would stop the training
+    thread for several milliseconds.
+    """
+    return np.empty(nbytes, np.uint8).data
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -98,7 +108,7 @@ class Region:
             yield from read_device(memory, low, high)
             return
         if buffer is None:
-            buffer = memoryview(bytearray(min(PIECE, high - low)))
+            buffer = new_buffer(min(PIECE, high - low))
         for at in range(low, high, len(buffer) or 1):
             piece = buffer[: high - at]
             # The kernel does the copy, so a storage that the script resizes gives an error and no crash.

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -26,6 +25,7 @@ from ftkit.runtime.unchanged.checksums import Checksums
 from ftkit.runtime.unchanged.region import Region
 from transport import HTTPTransport
 from transport.state.tree import flatten
+from transport.threadpool import Task, ThreadPool
 
 logger = logging.getLogger(__name__)
 
@@ -92,11 +92,15 @@ class Survey:
         They are listed separately from `regions`, because the script may leave them out of the state that it
         saves.
         """
+        self.skips_step = False
+        """Whether to do no work after the next step, because that step follows a join and is slow."""
         self._has_saved = False
         self._candidates: dict[object, _Candidate] = {}
         self._offered: dict[str, object] = {}
         self._num_surveys, self._next = 0, 0.0
-        self._thread: threading.Thread | None = None
+        self._pool = ThreadPool()
+        """The thread that hashes. Starting a new thread each time would block the training thread."""
+        self._task: Task | None = None
 
     def begin(self) -> None:
         """Collect the training state once, to find its large tensors.
@@ -128,10 +132,13 @@ class Survey:
 
     def step_ended(self) -> None:
         """Run a survey if one is due. Call this on the training thread after a committed step."""
+        if self.skips_step:
+            self.skips_step = False
+            return
         is_due = time.monotonic() >= self._next
         if not self._has_saved or not (is_due or self.checksums.has_served_digest):
             return
-        if self._thread is not None and self._thread.is_alive():
+        if self._task is not None and not self._task.wait(0):
             return
         try:
             self._survey() if is_due else self._start(self.checksums.reread)
@@ -197,15 +204,19 @@ class Survey:
             self.transport.offer({name: _Offered(regions[name], self.checksums) for name in sorted(offered)})
 
     def _start(self, work: Callable[[], None]) -> None:
-        self._thread = threading.Thread(target=work, name="ftkit-checksums", daemon=True)
-        self._thread.start()
+        self._task = self._pool.start(work, "ftkit-checksums")
+
+    def wait(self) -> None:
+        """Wait until the background thread has finished hashing."""
+        if self._task is not None:
+            self._task.wait()
 
     def close(self) -> None:
         """Stop offering and hashing tensors."""
         self.transport.offer({})
         self.checksums.close()
-        if self._thread is not None:
-            self._thread.join()
+        self.wait()
+        self._pool.close()
 
 
 def _if_large(regions: list[Region]) -> list[Region]:
