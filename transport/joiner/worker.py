@@ -169,8 +169,9 @@ class Worker:
                 self.context.wait(left)
 
     def _is_needed(self) -> bool:
-        manifest = self.context.manifest
-        return manifest is not None and self.source.turn < manifest.num_chunks
+        """Return whether enough data is missing to give this source a share of it."""
+        ledger = self.context.ledger
+        return ledger is not None and self.source.turn < ledger.num_chunks
 
     # Handshake
 

@@ -143,6 +143,7 @@ class Connection:
             if response.content is not None and not response.content.has(response.start, response.end):
                 raise Withdrawn
             self._send(response, request)
+            response.afterwards()
         except Withdrawn:
             response = error(404, "nothing is published", latest=None)
             self._send(response, request)

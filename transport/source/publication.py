@@ -15,6 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache, cached_property
 from typing import Final
 
@@ -85,6 +86,7 @@ class Publication:
         self._hashes: list[bytes | None] = [None] * manifest.num_chunks
         self._manifests: dict[bool, bytes] = {}
         self._known = cache(known)
+        self._looking_up = threading.Lock()
         self._piece_hashes: dict[Piece, bytes] = {}
         self._parts: dict[str, tuple[Part, list[bytes | None]]] = {}
         """The parts that clients have asked for, with the checksums of their chunks."""
@@ -104,11 +106,23 @@ class Publication:
                 self._parts[choice] = part, [None] * part.manifest.num_chunks
             return ServedPart(self, *self._parts[choice])
 
+    def look_up_checksums(self) -> None:
+        """Look up the known checksums of all blocks, unless that has been done.
+
+        The lookup takes about a millisecond per GiB. The server calls this method after it has sent the
+        manifest, so that the lookup runs while the client prepares its destination.
+        """
+        with self._looking_up, suppress(Withdrawn), self.memory.reading(lambda: None):
+            for block in range(len(self.manifest.blocks)):
+                self._known(block)
+
     def piece_hashes(self, pieces: Iterable[Piece], memory: Memory, *, probes: bool) -> bytes:
         """Return the concatenated checksums of as many of the pieces as can be hashed in `ANSWER_S`.
 
         With `probes`, each checksum covers only a few bytes of its piece.
         """
+        if not probes:
+            self.look_up_checksums()
         result, until = [], time.monotonic() + ANSWER_S
         for piece in pieces:
             known = None if probes else self._known(piece.block)

@@ -96,6 +96,8 @@ class Response:
     It is set only if the file's bytes differ from the bytes in memory, as with tied weights. With None,
     `content` is sent without conversion.
     """
+    afterwards: Callable[[], None] = lambda: None
+    """The work that the server does once it has sent this response."""
 
     @property
     def content_length(self) -> int:
@@ -188,7 +190,9 @@ def _manifest(request: Request, publication: Publication) -> Response:
     asked = request.query.get("hashes", "1")
     with publication.memory.reading(lambda: None) as memory:
         raw = publication.manifest_json(memory, hashes={"0": False, "1": True}.get(asked))
-    return _checked(raw, "application/json")
+    response = _checked(raw, "application/json")
+    response.afterwards = publication.look_up_checksums
+    return response
 
 
 def _hashes(request: Request, publication: Content) -> Response:
