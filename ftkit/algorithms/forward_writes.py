@@ -8,7 +8,7 @@ Writes are detected by comparing each parameter's version counter before and aft
 through `.data` does not change the counter, so checksums are compared too. Because checksums are expensive,
 they are computed only in these cases:
 
-- in the first steps after the model is wrapped;
+- in the first steps after the model is wrapped, but not for large frozen tensors in a joiner's first step;
 - in steps in which the replicas compare their states;
 - for parameters that have differed between replicas before.
 """
@@ -81,6 +81,8 @@ class ForwardWrites:
             self.is_thorough = self._num_steps <= _FIRST_STEPS or self._engine.step.rank.compares()
             if self.is_thorough:
                 summed = set(self._watched)
+            if self._num_steps == 1:  # all members wait for the first step of a joiner
+                summed = {p for p in summed if not self._was_copied_ahead(p)}
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
         if summed:
@@ -103,6 +105,11 @@ class ForwardWrites:
             earlier, self._checksums = self._checksums, {}
             self.add(p for p, now in self._hash(list(earlier)).items() if now != earlier[p])
         return True
+
+    def _was_copied_ahead(self, parameter: torch.Tensor) -> bool:
+        """Return whether this replica has hashed the parameter as frozen, before its first step."""
+        is_plain = type(parameter) is nn.Parameter and parameter.layout is torch.strided
+        return is_plain and self._engine.state.checksums.tracks(parameter)
 
     def _hash(self, parameters: list[torch.Tensor]) -> dict[torch.Tensor, int]:
         return dict(zip(parameters, checksums(parameters, self._engine.state.checksums.total), strict=True))

@@ -20,6 +20,7 @@ from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.collectives import Collective
 from ftkit.runtime.host_copy import HostCopy
+from transport.state.tensors import contiguous_stride
 
 Flag = Callable[[], bool]
 """A function that returns whether any replica has set the flag of a bucket. It may wait for the GPU."""
@@ -102,7 +103,9 @@ class Bucket:
         for parameter in parameters:
             # Use the parameter's memory layout, so that copies read and write sequentially.
             own = local(parameter.detach())
-            packed = torch.empty_like(torch.empty_strided(own.shape, own.stride(), device="meta"))
+            packed = own
+            if own.stride() != contiguous_stride(own.shape):  # operations on meta tensors are slow
+                packed = torch.empty_like(torch.empty_strided(own.shape, own.stride(), device="meta"))
             self._layout.append((packed.size(), packed.stride(), self._size))
             self._size += packed.numel()
         self._size += has_flag

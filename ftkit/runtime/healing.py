@@ -216,7 +216,7 @@ class Healer:
             if plan.heals:
                 with TransferReport(f"healing to version {plan.version}", self.show_progress) as report:
                     received = self._receive(name, state, plan, records, rank, report)
-                is_rebuild = int(self._state.is_rebuild(received[0]))
+                is_rebuild = int(self._state.is_rebuild(received[0], state))
             else:
                 changes = self._others_failed and self._state.beside_training and self.can_lend
                 self._transport.publish(name, state, **({"snapshot": True} if changes else {}))

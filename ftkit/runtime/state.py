@@ -146,11 +146,14 @@ class StateRegistry:
                 "ftkit.Optimizer, or add it to the manager's state"
             )
 
-    def is_rebuild(self, state: object) -> bool:
+    def is_rebuild(self, state: object, own: object = None) -> bool:
         """Return whether loading `state` would change the structure of the models or optimizers.
 
         That is the case if `state` has other modules, parameters or parameter groups than this replica.
+        `own` may be this replica's current result of `save`. Equal descriptions then need no comparison.
         """
+        if own is not None and _structure_of(state) == _structure_of(own):
+            return False
         restoration = self._restoration(state)
         return restoration is not None and restoration.is_rebuild()
 
@@ -366,6 +369,12 @@ def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor])
     if isinstance(state, list | tuple) and type(state) in (list, tuple):
         return type(state)(map_tensors(value, function) for value in state)
     return state
+
+
+def _structure_of(state: object) -> object:
+    """Return the text that describes the structure of a state's models and optimizers, or None."""
+    description = state.get(_STRUCTURE) if isinstance(state, Mapping) else None
+    return description.get("structure") if isinstance(description, Mapping) else None
 
 
 def _has_key(state: object, keys: set[str]) -> bool:

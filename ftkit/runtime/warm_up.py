@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import torch
 
+from ftkit.runtime.structure.describe import Description
+from ftkit.runtime.structure.restore import Restoration
 from transport.state.destination import Destination
 from transport.state.encoded import encode
 from transport.state.manifest import dump, parse
@@ -23,3 +25,4 @@ def warm_up() -> None:
         torch.autograd.grad(loss, weight)
     state = {"weight": weight.detach()}
     Destination(parse(dump(encode(state).manifest)), state).close()
+    Restoration(Description({}, []).as_state(), {}, [])  # msgspec builds its decoder at the first use
