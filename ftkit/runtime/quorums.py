@@ -163,7 +163,7 @@ class Quorums:
         self._has_discarded = False
         mailbox.on_offer = self._offered
         healer.show_progress = self.progress.transfer
-        self._ahead = CopyAhead(
+        self.copy_ahead = CopyAhead(
             healer.survey,
             settings,
             self.rank,
@@ -302,7 +302,7 @@ class Quorums:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
                 began = time.monotonic()
-                with self.timer.spend(Use.QUORUM), self._ahead.running():
+                with self.timer.spend(Use.QUORUM), self.copy_ahead.running():
                     self._ask(until)
                 if until is not None:
                     self._salvage_wait_s += time.monotonic() - began
@@ -375,7 +375,7 @@ class Quorums:
         `until` is a deadline on the monotonic clock, for a step that was interrupted. That step is abandoned
         at the deadline.
         """
-        rank, mailbox, limit = self.rank, self.mailbox, self.settings.quorum_timeout
+        rank, mailbox = self.rank, self.mailbox
         self.connections.allow_meeting()
         if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
             self.progress.mark(StepPhase.WAITING)
@@ -399,9 +399,10 @@ class Quorums:
             is_outdated = offer is not None or version != rank.version
             if asked is None or is_outdated or (unreached and now - asked >= REPROBE_S):
                 asked, version, unreached = now, rank.version, self._want(offered)
+            limit = self.settings.quorum_timeout
             if version == BROKEN:  # a spare may wait for as long as other replicas hold the state
-                served_s = max(0.0, self._ahead.source_seen_at - begun)
-                limit = min(self.settings.quorum_timeout, served_s + self.settings.takeover_after)
+                served_s = max(0.0, self.copy_ahead.source_seen_at - begun)
+                limit = min(limit, served_s + self.settings.takeover_after)
             if rank.leaving:
                 return
             left = (begun + limit if until is None else until) - now

@@ -119,6 +119,23 @@ def test_a_spare_with_a_mixed_state_does_not_train_on_it_alone(site):
 
 
 @pytest.mark.extended
+def test_a_spare_that_has_copied_resumes_from_a_checkpoint_when_all_members_are_lost(site):
+    folder = site.folder / "checkpoints"
+    site.env |= {
+        "FTKIT_MAX_REPLICAS": "1",
+        "FTKIT_CHECKPOINT_DIR": str(folder),
+        "FTKIT_CHECKPOINT_EVERY": "20",
+    }
+    (source,) = offering(site, [site.start("a")])
+    spare = site.start("spare", "--seed", 1)
+    site.wait(lambda: received(spare, "copied_ahead") and source.events("checkpoint"), "both copies", [spare])
+    source.signal(signal.SIGKILL)
+    site.wait(lambda: len(spare.commits()) > 3, "the spare to continue the job", [spare])
+    assert spare.events("resumed")
+    assert spare.commits()[0]["step"] > 20
+
+
+@pytest.mark.extended
 def test_each_rank_of_a_sharded_group_copies_its_own_shards(site):
     sources = offering(site, site.start_ranks("a", "--change-late"))
     joiners = site.start_ranks("b", "--seed", 1)

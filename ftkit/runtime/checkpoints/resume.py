@@ -57,6 +57,7 @@ class Resumer:
         The reason is that the checkpoint may already hold the script's last step. The value is the same on
         all ranks of the replica group.
         """
+        quorums.copy_ahead.has_checkpoint = lambda: self._newest() > BROKEN
         self._compared = BROKEN
         """The last state version for which this rank found no newer usable checkpoint.
 
@@ -72,15 +73,19 @@ class Resumer:
 
         Only a rank that passes `looks=True` lists the checkpoints. All ranks get the same result.
         """
-        newest = [BROKEN]
+        newest = self._newest() if looks and version != self._compared else BROKEN
+        return bool(self._everyone(is_newer(newest, version), self._settings.timeout + LOOK_S))
+
+    def _newest(self) -> Version:
+        """Return the version of the newest usable checkpoint, or `BROKEN` if none is found in time."""
+        found = [BROKEN]
 
         def look() -> None:
             with suppress(FtkitError):  # A storage failure must not stop a running job.
-                newest.extend(version_of(one) for one in self._store.checkpoints() if not one.problem)
+                found.extend(version_of(one) for one in self._store.checkpoints() if not one.problem)
 
-        if looks and version != self._compared:
-            self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
-        return bool(self._everyone(is_newer(max(newest), version), self._settings.timeout + LOOK_S))
+        self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
+        return max(found)
 
     def resume(self, version: Version, *, leads: bool) -> None:
         """Claim the checkpoint directory for this job, and load the newest checkpoint.
@@ -127,6 +132,9 @@ class Resumer:
             except UnsupportedState as error:
                 raise ConfigError(f"the training state cannot be written to a checkpoint: {error}") from None
             found = self._store.resume(lambda checkpoint: self._read(checkpoint, live), agree=self._agree)
+            if found is None and self._agree(self._quorums.copy_ahead.needs_checkpoint):
+                rank.begin_heal()  # I5
+                raise Aborted("the checkpoint that had to replace this spare's partial copy has disappeared")
             if found is None:
                 logger.info("%s has no checkpoint, so training starts from the beginning", self._store.url)
                 return None

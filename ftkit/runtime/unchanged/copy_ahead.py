@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from ftkit.config import Settings
-from ftkit.core.model import FRESH
+from ftkit.core.model import BROKEN, FRESH
 from ftkit.core.rank import Rank
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperClient
@@ -74,6 +74,13 @@ class CopyAhead:
         not copied twice.
         """
         self._failures = 0
+        self.has_checkpoint: Callable[[], bool] = lambda: False
+        """A callback that returns whether the job has a checkpoint from which this replica can resume."""
+        self.needs_checkpoint = False
+        """Whether this rank counts as untrained although a copy has overwritten some of its tensors.
+
+        The rank must then load a checkpoint or heal before it trains.
+        """
         self.source_seen_at = -math.inf
         """The monotonic time at which a replica with the current state last answered."""
 
@@ -137,6 +144,11 @@ class CopyAhead:
         """
         source = self._choose_source()
         if source is None:
+            if self._rank.version == BROKEN and self._rank.plan is None and self.has_checkpoint():
+                # Untrained members resume from the checkpoint, which replaces the mixed state (C3).
+                self.needs_checkpoint = True
+                self._rank.resume(FRESH)
+                self._mailbox.wake()
             return True
         name, address = source.replica_id, source.address
         regions = survey.regions if source.shards_alike else {}
