@@ -33,7 +33,10 @@ def main() -> int:
     # Ctrl-C and `kill` are meant for the trainers. The keeper must outlive them to report their exit to etcd.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    request = msgspec.json.decode(sys.stdin.buffer.readline(), type=StartRequest)
+    line = sys.stdin.buffer.readline()
+    if not line:  # The process that started this keeper has exited without needing it.
+        return 0
+    request = msgspec.json.decode(line, type=StartRequest)
     origin = _start_logging(request.settings)
     with contextlib.ExitStack() as stack:
         try:

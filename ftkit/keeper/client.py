@@ -15,12 +15,10 @@ import logging
 import os
 import select
 import subprocess
-import sys
 import threading
 import time
 import uuid
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 
@@ -31,6 +29,7 @@ from ftkit.core.model import Quorum
 from ftkit.errors import EtcdUnavailable, FtkitError, KeeperError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import make_progress_memory, progress_path
+from ftkit.keeper.spawn import spawn
 from ftkit.keeper.stacks import StackResponder
 from transport.net import MAX_FRAME, Connection, connect
 
@@ -355,16 +354,7 @@ class KeeperClient:
             launch=launch_news(),
             takeover=takeover,
         )
-        # With this working directory, the keeper imports the same ftkit.
-        package = Path(errors.__file__).parent.parent
-        process = subprocess.Popen(
-            [sys.executable, "-m", "ftkit.keeper"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            cwd=package,
-            start_new_session=True,
-        )
-        self._process = process
+        process = self._process = spawn()
         assert process.stdin is not None
         with contextlib.suppress(BrokenPipeError), process.stdin as stdin:
             stdin.write(msgspec.json.encode(request) + b"\n")

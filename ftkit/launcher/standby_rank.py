@@ -18,6 +18,8 @@ import sys
 import types
 from pathlib import Path
 
+from ftkit.keeper.spawn import spawn_ahead
+
 USUAL = ("torch", "torch._dynamo", "ftkit.manager", "ftkit.algorithms.ddp", "ftkit.algorithms.optimizer")
 """The modules that are always imported before the process waits for the launcher.
 
@@ -37,6 +39,8 @@ def main() -> None:
             sys.exit(
                 f"importing {name} initializes CUDA, and a standby must leave the GPU to the running rank"
             )
+    if os.environ.get("RANK", "0") == "0":
+        spawn_ahead()
     variables = sys.stdin.read()
     if not variables:  # The launcher has exited.
         return

@@ -9,6 +9,7 @@ import signal
 import pytest
 
 from ftkit.cli.main import main
+from ftkit.lab.processes import keepers_of
 from tests.cli.conftest import alive, eventually
 
 SLOW = "import os, pathlib\npathlib.Path(f'imported-{os.getpid()}').touch()\n"
@@ -51,8 +52,15 @@ def test_a_killed_rank_returns_in_its_standby(start, tmp_path, ranks, program):
     eventually(lambda: len(standbys(tmp_path)) == ranks, "the standbys", PATIENCE_S)
     waiting, first = standbys(tmp_path), pids(run, "start")
     assert len(first) == ranks  # The standbys have not run the script.
+
+    def keepers():
+        return [keeper for pid in waiting for keeper in keepers_of(pid)]
+
+    eventually(keepers, "the standby of rank 0 to start a keeper", PATIENCE_S)
+    (keeper,) = keepers()
     os.kill(first[0], signal.SIGKILL)
     eventually(lambda: waiting <= set(pids(run, "trains")), "the standbys to train", PATIENCE_S)
+    assert keepers() == [keeper]
     for pid in waiting:
         assert f"start {pid} True __main__ ['--lr', '1'] ''" in run.text
     run.signal(signal.SIGTERM)

@@ -1,0 +1,54 @@
+"""Create the keeper's process, either when a trainer needs it or ahead of time.
+
+A new keeper imports gRPC, which takes about 0.3 s, and then waits for its settings on standard input. A
+standby (`ftkit launch --standby`) creates the process ahead of time, so that a restart does not wait for
+these imports. The waiting keeper has no connection to etcd, and exits when its standard input is closed.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from ftkit import errors
+from ftkit.config import child_environment
+
+_UNREAD = ("MASTER_PORT", "TORCH", "NCCL_", "CUDA_")
+"""The prefixes of variables that often change while a rank starts, and that a keeper does not read."""
+_waiting: list[tuple[subprocess.Popen[bytes], dict[str, str]]] = []
+"""The keeper that was created ahead of time, if there is one, and the environment that it has inherited."""
+
+
+def spawn_ahead() -> None:
+    """Create the keeper process that the next call of `spawn` returns."""
+    _waiting.append((_create(), _environment()))
+
+
+def spawn() -> subprocess.Popen[bytes]:
+    """Return a keeper process that waits for its `StartRequest`.
+
+    A keeper that was created ahead of time is discarded if the script has changed the environment since then.
+    That keeper would miss variables such as `no_proxy`.
+    """
+    while _waiting:
+        process, inherited = _waiting.pop()
+        if process.poll() is None and inherited == _environment():
+            return process
+        with process:
+            process.kill()
+    return _create()
+
+
+def _environment() -> dict[str, str]:
+    return {name: value for name, value in child_environment().items() if not name.startswith(_UNREAD)}
+
+
+def _create() -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        [sys.executable, "-m", "ftkit.keeper"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        cwd=Path(errors.__file__).parent.parent,  # In this folder, the keeper imports the same ftkit.
+        start_new_session=True,
+    )

@@ -1,0 +1,45 @@
+"""A keeper process that was created ahead of time is used only if it is as good as a new one."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+from ftkit.keeper.spawn import spawn, spawn_ahead
+from ftkit.lab.processes import children_of, variables_of
+from tests.conftest import wait_until
+
+
+def start_ahead() -> int:
+    before = set(children_of(os.getpid()))
+    spawn_ahead()
+    (pid,) = set(children_of(os.getpid())) - before
+    return pid
+
+
+def test_the_waiting_keeper_is_used_and_exits_quietly_without_a_request(capfd, monkeypatch):
+    """A script may exit before it creates a manager."""
+    waiting = start_ahead()
+    monkeypatch.setenv("MASTER_PORT", "1")
+    with spawn() as keeper:
+        assert keeper.pid == waiting
+        assert keeper.communicate()[0] == b""
+    assert (keeper.returncode, capfd.readouterr().err) == (0, "")
+
+
+def test_a_keeper_receives_the_variables_that_the_script_has_set(monkeypatch):
+    waiting = start_ahead()
+    monkeypatch.setenv("no_proxy", "etcd.example")
+    with spawn() as keeper:
+        wait_until(lambda: variables_of(keeper.pid).get("no_proxy") == "etcd.example", what="the variable")
+        assert waiting not in children_of(os.getpid())
+        keeper.kill()
+
+
+def test_a_waiting_keeper_that_has_died_is_replaced():
+    waiting = start_ahead()
+    os.kill(waiting, signal.SIGKILL)
+    os.waitid(os.P_PID, waiting, os.WEXITED | os.WNOWAIT)
+    with spawn() as keeper:
+        assert keeper.pid != waiting
+        keeper.kill()
