@@ -14,8 +14,8 @@ from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.figures import Row, write_flags
 
-FTKIT = {"lease_ttl": 2}
-"""The settings of ftkit that differ from the defaults. This is the shortest lease that ftkit accepts."""
+FTKIT = {"lease_ttl": 2, "gather_window": 0}
+"""The settings of ftkit that differ from the defaults. Both have the lowest values that ftkit accepts."""
 STANDBY_IMPORTS_S = 3.0
 """The time that is allowed for the imports of each standby, which start after the first step."""
 LIGHTHOUSE = {"min_replicas": 1, "heartbeat_timeout_ms": 100, "join_timeout_ms": 200, "quorum_tick_ms": 5}
