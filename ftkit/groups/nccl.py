@@ -12,9 +12,7 @@ The module is tested with torch's classes on an emulated device (`tests/emulator
 from __future__ import annotations
 
 import logging
-import os
 import socket
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,6 +27,7 @@ from torch.distributed import Work
 from ftkit.errors import ConfigError, GroupError
 from ftkit.groups import torch_nccl
 from ftkit.groups.base import ProcessGroup
+from ftkit.groups.communicator import Communicator
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session
 from ftkit.groups.store import join_address, split_address
@@ -40,19 +39,17 @@ logger = logging.getLogger(__name__)
 _LOOK_S = 0.1
 """The seconds between two checks of a session's pending collectives."""
 
-_LAUNCH_S = 0.5
-"""The maximum seconds that an abort waits while another thread is launching a collective.
+_INIT_S = 120.0
+"""The seconds that NCCL's initialization may take at least, once all ranks have met.
 
-torch may crash if an abort overlaps a launch. A launch normally takes microseconds, but may block on peers
-that have died.
+The first initialization in a process can take a minute, and NCCL retries a connection for as long. This limit
+does not delay the recovery from a death, because the quorum ends and aborts the rendezvous.
 """
 
-
-_HANGS_S = 60.0
-"""The seconds that NCCL may take to abort a communicator.
-
-If the abort takes longer, the GPU is considered unusable and the process exits.
-"""
+_INITIALIZING = (
+    "all {size} ranks met, but NCCL did not finish its initialization; NCCL_DEBUG=INFO shows where it stops, "
+    "and a larger `timeout` gives it more time"
+)
 
 _REFUSED = (
     "NCCL refuses these replicas (invalid usage), which happens when two replicas share a GPU. Give each "
@@ -61,62 +58,20 @@ _REFUSED = (
 )
 
 
-class _Abort:
-    """A helper that aborts one NCCL communicator.
-
-    NCCL's abort may take seconds or hang, so it runs on a separate thread.
-    """
-
-    def __init__(self, backend: Any) -> None:
-        self.backend = backend
-        self._lock = threading.Lock()
-        self.launching = threading.Lock()
-        """The lock that is held while a collective is being launched."""
-        self.begun = False
-        self.over = threading.Event()
-
-    def begin(self) -> None:
-        """Start the abort, unless it has already been started."""
-        with self._lock:
-            if self.begun:
-                return
-            self.begun = True
-        TorchThread(self._run, "ftkit-nccl-abort").start()
-        threading.Thread(target=self._end_process, name="ftkit-nccl-last-resort", daemon=True).start()
-
-    def _end_process(self) -> None:
-        """Exit the process if the abort hangs, so that the launcher can restart this replica."""
-        if self.over.wait(_HANGS_S) or process_ends():
-            return
-        logger.critical(
-            "NCCL has not aborted a communicator within %g s, so the GPU is unusable and this process is "
-            "exiting; check for GPU errors (dmesg, nvidia-smi) and network errors (NCCL_DEBUG=INFO)",
-            _HANGS_S,
-        )
-        logging.shutdown()
-        os._exit(1)
-
-    def _run(self) -> None:
-        launched = self.launching.acquire(timeout=_LAUNCH_S)
-        try:
-            self.backend.abort()
-        except RuntimeError as error:
-            logger.warning("NCCL reported an error while aborting a communicator: %s", error)
-        finally:
-            if launched:
-                self.launching.release()
-            self.backend = None
-            self.over.set()
-
-
 class _NcclSession(Session):
-    def __init__(self, abort: _Abort, store: Any, attempt: Attempt, timeout_s: float) -> None:
-        super().__init__(abort.backend, attempt.rank, attempt.size)
+    def __init__(self, communicator: Communicator, store: Any, attempt: Attempt, timeout_s: float) -> None:
+        super().__init__(communicator.backend, attempt.rank, attempt.size)
         self._store = store
         self._timeout_s = timeout_s
-        self._abort = abort
-        self.launching = abort.launching
+        self._communicator = communicator
         TorchThread(self._watch, "ftkit-nccl-clock").start()
+
+    def launch(self, start: Callable[[Any], Work], *, tracked: bool) -> Work:
+        return super().launch(lambda _: self._communicator.launch(start), tracked=tracked)
+
+    def failed(self, message: str) -> GroupError:
+        # Report the first cause, because NCCL calls an interrupted launch an "internal error".
+        return self.problem() or super().failed(message)
 
     def wrap(self, inner: Work, *, tracked: bool) -> Work:
         work = StreamWork(inner, self)
@@ -129,13 +84,9 @@ class _NcclSession(Session):
                 if not cast("StreamWork", work).has_ended():
                     return
 
-    @property
-    def is_aborting(self) -> bool:
-        return self._abort.begun and not self._abort.over.is_set()
-
     def sever(self) -> bool:
-        self._abort.begin()
-        return self._abort.over.wait(0.01)
+        self._communicator.begin_abort()
+        return self._communicator.abort_over.wait(0.01)
 
     def at_rest(self) -> bool:
         return False  # A kernel that is still on the device may write.
@@ -145,9 +96,7 @@ class _NcclSession(Session):
 
         Return False on timeout. A new communicator is created only after this has succeeded.
         """
-        if not self._abort.begun:
-            return True
-        return self._abort.over.wait(timeout_s) and all(w.is_completed() for w in tuple(self.pending))
+        return not self._communicator.abort_begun or self._communicator.abort_over.wait(timeout_s)
 
     def free(self) -> None:
         self.sever()
@@ -158,14 +107,17 @@ class _NcclSession(Session):
         return []
 
     def _watch(self) -> None:
-        """Abort the communicator when a collective fails or the oldest pending collective times out."""
+        """Abort the communicator when a collective fails, or when a collective or its launch times out."""
         first: Work | None = None
         since = 0.0
-        while not (process_ends() or self._abort.over.wait(min(_LOOK_S, self._timeout_s / 20))):
+        while not (process_ends() or self._communicator.abort_over.wait(min(_LOOK_S, self._timeout_s / 20))):
             self.prune()
-            pending = tuple(self.pending)
+            pending, launching_since = tuple(self.pending), self._communicator.launching_since
             if not pending or pending[0] is not first:
                 first, since = (pending[0] if pending else None), time.monotonic()
+            if launching_since is not None:  # Earlier collectives cannot be queried during a launch.
+                if time.monotonic() - launching_since > self._timeout_s:
+                    self.failed(f"a peer did not connect for it within {self._timeout_s:g} s")
             elif time.monotonic() - since > self._timeout_s:
                 self.failed(f"it did not end within {self._timeout_s:g} s")
             if self.error is not None and self.aborted is None:
@@ -175,7 +127,14 @@ class _NcclSession(Session):
 
 
 class ProcessGroupNCCL(ProcessGroup):
-    """A reconfigurable NCCL process group on `device`, or by default on the current CUDA device."""
+    """A reconfigurable NCCL process group on `device`, or by default on the current CUDA device.
+
+    The `timeout_s` of `configure` limits the wait for the other ranks. NCCL's initialization may then take
+    two minutes, or the group's own timeout if that is longer.
+
+    Raises:
+        ConfigError: torch has no NCCL or no GPU, or is older than 2.10.
+    """
 
     takes_host_tensors = False
 
@@ -195,31 +154,42 @@ class ProcessGroupNCCL(ProcessGroup):
         if self._device == torch.device("cuda"):
             self._device = torch.device("cuda", torch.cuda.current_device())
         self._last: _NcclSession | None = None
-        torch_nccl.limit_waits(self.timeout_s)
+        self._init_s = max(self.timeout_s, _INIT_S)
+        torch_nccl.prepare(self._init_s)
+        why = torch_nccl.why_no_handle()
+        if why is not None and self._device.type == "cuda":
+            logger.warning("%s; the death of a peer or a network error can therefore block for minutes", why)
+
+    @property
+    def device(self) -> torch.device:
+        """Return the GPU on which this group's collectives run."""
+        return self._device
 
     def _build(self, attempt: Attempt) -> Session:
         torch.cuda.set_device(self._device)  # A new thread would otherwise use device 0.
         if self._last is not None and not self._last.is_quiet(attempt.left_s()):
             raise GroupError("a collective of an earlier quorum is still on the device; restart this process")
-        if attempt.size == 1:
-            store: Any = HashStore()
-        else:
+        if attempt.size > 1:
             attempt.meet()
-            store = self._share_store(attempt)
+        attempt.extend(self._init_s)
+        attempt.phase = _INITIALIZING.format(size=attempt.size)
+        store = self._share_store(attempt) if attempt.size > 1 else HashStore()
         backend = torch_nccl.make_backend(store, attempt.rank, attempt.size, self._device, attempt.left_s())
-        abort = _Abort(backend)
+        communicator = Communicator(backend, self._device)
         try:
             attempt.check()
-            # This call forms the communicator and cannot be aborted. If a member dies meanwhile, this thread
-            # blocks until torch times out, and the next quorum forms in parallel.
-            first = backend.allreduce([torch.zeros(1, device=self._device)], dist.AllreduceOptions())
-            torch_nccl.formed(backend)
-            attempt.cut_parts = abort.begin
-            session = _NcclSession(abort, store, attempt, self.timeout_s)
+            # The initialization cannot be aborted. If a member dies meanwhile, this thread blocks until torch
+            # times out, and the next quorum forms in parallel.
+            torch_nccl.begin_init(backend, self._device)
+            zero = [torch.zeros(1, device=self._device)]
+            first = communicator.launch(lambda _: backend.allreduce(zero, dist.AllreduceOptions()))
+            communicator.handle = torch_nccl.formed(backend)
+            attempt.cut_parts = communicator.begin_abort
+            session = _NcclSession(communicator, store, attempt, self.timeout_s)
             session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
             attempt.check()
         except BaseException as error:
-            abort.begin()
+            communicator.begin_abort()
             if "invalid usage" in str(error):
                 raise GroupError(_REFUSED) from error
             raise
@@ -234,12 +204,7 @@ class ProcessGroupNCCL(ProcessGroup):
         """
         with self._lock:
             session = self._usable()
-        if isinstance(session, FailedWork):
-            return session
-        assert isinstance(session, _NcclSession), "this class builds only NCCL sessions"
-        with session.launching:
-            problem = session.problem()
-            return session.launch(start, tracked=tracked) if problem is None else FailedWork(problem)
+        return session if isinstance(session, FailedWork) else session.launch(start, tracked=tracked)
 
     def wait_for_device(self) -> None:
         """Wait until the GPU has finished all work that this process has launched on it."""

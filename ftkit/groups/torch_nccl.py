@@ -6,7 +6,10 @@ uses; 2.16 removes the older class. The following holds for both classes:
 * `work.wait(timeout)` blocks the CPU, counts from the launch, and destroys the communicator on timeout. This
   package therefore never passes a timeout to a collective.
 * `work.is_completed()` queries the device. It also returns True for a collective that was aborted.
-* By default, a watchdog thread terminates the process when a collective fails or times out.
+* By default, a watchdog thread terminates the process when a collective fails or times out. The newer
+  class's watchdog also queries NCCL during a launch, which NCCL does not allow. ftkit's groups have no
+  watchdog.
+* A launch polls NCCL until the kernel is in the stream. NCCL may first have to connect to a peer.
 * A communicator that is being formed cannot be aborted: the older class waits, and the newer does nothing.
 
 For that reason the newer class's `reconfigure` is not used. It also forms a new communicator, which would
@@ -17,17 +20,24 @@ block the next quorum while it waits for a dead member. A separate group for eac
 
 from __future__ import annotations
 
+import ctypes
 import math
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import Work
+
+from ftkit.errors import ConfigError
+from ftkit.groups import libnccl
+from ftkit.groups.sockets import leak
+
+OLDEST = "2.10"
+"""The oldest torch release in which non-blocking NCCL communicators do not hang at random."""
 
 NO_WATCHDOG = "TORCH_NCCL_BLOCKING_WAIT"
 """The name of the environment variable that turns off torch's NCCL watchdog thread.
@@ -36,15 +46,16 @@ The value 1 turns the watchdog off. It also makes `wait()` block the CPU.
 """
 
 ON_ERROR = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-"""The name of the environment variable that controls how torch's NCCL watchdog reacts to an error.
+"""The name of the environment variable that controls how torch's NCCL groups react to an error.
 
-With the value 0, the watchdog records the error and does not end the process.
+Unless the value is 0, the newer class ends the process at the first launch after an error.
 """
 
 PATIENCE = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
-"""The environment variable that sets how many seconds `ProcessGroupNCCL` waits for a communicator.
+"""The environment variable that sets how many seconds `ProcessGroupNCCL` waits for NCCL (default: 1800).
 
-torch reads the variable only once per process.
+torch reads the variable once, in the first collective of the process. That collective may be the script's
+own. The variable therefore only limits how long an abandoned initialization keeps its thread and sockets.
 """
 
 STORE_TAKES_LISTENER: dict[str, Any] = {} if torch.__version__ >= "2.16" else {"use_libuv": False}
@@ -53,7 +64,52 @@ STORE_TAKES_LISTENER: dict[str, Any] = {} if torch.__version__ >= "2.16" else {"
 torch 2.7 needs `use_libuv=False` for that, whereas torch 2.16 warns about this argument.
 """
 
+_REGISTERS = "TORCH_NCCL_USE_TENSOR_REGISTER_ALLOCATOR_HOOK"
 _NEVER = timedelta(days=365)
+_libc = ctypes.PyDLL(None)  # Holding the GIL keeps Python's own changes to the environment out.
+_libc.getenv.restype = ctypes.c_void_p
+
+
+class _Switch:
+    """A one-digit environment variable that any thread can change for a moment, without calling `setenv`.
+
+    `setenv` and `unsetenv` move the list of variables, which can crash a thread that is in `getenv`. `putenv`
+    instead makes the environment refer to a buffer of ours, and a change overwrites one byte in that buffer.
+    """
+
+    def __init__(self, name: str, *, default: bytes, ours: bytes) -> None:
+        """Describe a variable by torch's default value, and by the value for ftkit's groups."""
+        self._names = (name.encode(), name.removeprefix("TORCH_").encode())  # torch reads both names.
+        self._default, self._ours = default, ours
+        self._entry = ctypes.create_string_buffer(name.encode() + b"=" + default)
+        self._at = len(name) + 1
+        leak(self._entry)
+
+    def install(self) -> None:
+        """Put the buffer into the environment, with the value that the user has set or with the default."""
+        if _libc.getenv(self._names[0]) == ctypes.addressof(self._entry) + self._at:
+            return
+        given = [ctypes.string_at(value).lower() for value in map(_libc.getenv, self._names) if value]
+        text = given[0] if given else self._default
+        self._entry[self._at] = text[:1] if text.isdigit() else b"1" if text[:1] in (b"y", b"t") else b"0"
+        _libc.putenv(self._entry)
+
+    @contextmanager
+    def flipped(self) -> Iterator[None]:
+        """Set ftkit's value only temporarily, so that the user's own NCCL groups are not affected."""
+        self.install()  # This does nothing unless the script has changed the variable since the setup.
+        before, self._entry[self._at] = self._entry[self._at], self._ours
+        try:
+            yield
+        finally:
+            self._entry[self._at] = before
+
+
+_SWITCHES = (
+    _Switch(NO_WATCHDOG, default=b"0", ours=b"1"),
+    _Switch(ON_ERROR, default=b"3", ours=b"0"),
+    _Switch("TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING", default=b"1", ours=b"0"),
+)
 _making = threading.Lock()
 
 
@@ -61,63 +117,82 @@ def _newer_class() -> Any:
     return getattr(dist, "ProcessGroupNCCL2", None) if torch.__version__ >= "2.15" else None
 
 
-def limit_waits(seconds: float) -> None:
-    """Limit how long torch's `ProcessGroupNCCL` waits for a communicator to form (by default, 30 minutes)."""
+def prepare(init_s: float) -> None:
+    """Check torch's version, and make all additions to the environment. Call this on the script's thread.
+
+    `init_s` is the longest time that the initialization of a communicator may take.
+    """
+    if torch.__version__ < OLDEST:
+        raise ConfigError(
+            f"ftkit needs torch {OLDEST} or newer for NCCL, and this is torch {torch.__version__}. Only "
+            "non-blocking NCCL communicators can be aborted, and they hang at random in older releases. "
+            "Upgrade torch, or average the gradients over gloo: Manager(pg=ftkit.ProcessGroupGloo())"
+        )
+    with _making:
+        for switch in _SWITCHES:
+            switch.install()
     if _newer_class() is None:
-        os.environ.setdefault(PATIENCE, str(math.ceil(seconds)))
+        os.environ.setdefault(PATIENCE, str(math.ceil(init_s)))
+    if torch.are_deterministic_algorithms_enabled():
+        os.environ.setdefault("NCCL_ALGO", "^NVLS")  # torch would set this on the thread that forms a group.
 
 
 def make_backend(store: Any, rank: int, size: int, device: torch.device, within_s: float) -> Any:
     """Create a torch NCCL process group that does not end the process when a collective fails.
 
-    The ranks are not connected yet. NCCL connects them during the first collective.
+    The ranks are not connected yet; see `begin_init`.
     """
     newer = _newer_class()
     nccl: Any = newer or dist.ProcessGroupNCCL
     options = nccl.Options()
     options.config.blocking = 0  # In blocking mode, no timeout applies while the communicator forms.
-    if newer is None:
-        options._timeout = _NEVER
-        with _environment({NO_WATCHDOG: "1"}):
+    with _making, ExitStack() as stack:
+        for switch in _SWITCHES:
+            stack.enter_context(switch.flipped())
+        if newer is None:
+            options._timeout = _NEVER
             return nccl(store, rank, size, options)
-    options._timeout, options.lazy_init = timedelta(seconds=within_s), True
-    # Keep the watchdog, because only the watchdog detects network errors.
-    with _environment({NO_WATCHDOG: "0", ON_ERROR: "0"}):
-        # torch would otherwise guess the device from the rank.
-        return nccl(store, rank, size, options, device)
+        options._timeout, options.lazy_init = timedelta(seconds=within_s), True
+        return nccl(store, rank, size, options, device)  # torch would guess the device from the rank.
 
 
-def formed(backend: Any) -> None:
-    """Remove the timeout that applied while the communicator was forming."""
+def begin_init(backend: Any, device: torch.device) -> None:
+    """Initialize the older class's communicator. The newer class does that in its first collective.
+
+    Without this call, the older class would initialize another communicator for each pair of ranks that uses
+    `send` and `recv`. Such an initialization could not be aborted.
+    """
+    if _newer_class() is None:
+        backend.eager_connect_single_device(device)
+
+
+def why_no_handle() -> str | None:
+    """Return the reason why ftkit cannot call NCCL directly in this process, or None if it can."""
+    if not libnccl.is_available():
+        return "this build of torch hides the functions of its NCCL library"
+    hook = os.environ.get(_REGISTERS, os.environ.get(_REGISTERS.removeprefix("TORCH_"), "0"))
+    if _newer_class() is None and hook[:1].lower() in ("1", "y", "t"):
+        return f"{_REGISTERS} makes torch's allocator use a communicator after ftkit has aborted it"
+    return None
+
+
+def formed(backend: Any) -> int | None:
+    """Remove the timeout that applied while the communicator was forming, and return NCCL's handle for it.
+
+    Return None if ftkit cannot call NCCL directly.
+    """
     if _newer_class() is not None:
         backend.set_timeout(_NEVER)
+    return int(backend._comm_ptr()) if hasattr(backend, "_comm_ptr") and why_no_handle() is None else None
 
 
-@contextmanager
-def _environment(values: dict[str, str]) -> Iterator[None]:
-    """Set environment variables only temporarily, so that the user's own NCCL groups are not affected."""
-    with _making:  # Two concurrent calls would restore each other's temporary values.
-        before = {name: os.environ[name] for name in values if name in os.environ}
-        os.environ.update(values)
-        try:
-            yield
-        finally:
-            os.environ.update(before)
-            for name in values.keys() - before.keys():
-                os.environ.pop(name)
-
-
-def order_stream(work: Work) -> None:
-    """Make the current stream, not the CPU, wait for a collective; raise RuntimeError if it has failed."""
-    if _newer_class() is None:
-        work.synchronize()
-    else:
-        work.wait()
-
-
-def last_word(work: Work) -> None:
-    """Check the outcome of a collective that has completed, and raise RuntimeError if it failed.
-
-    torch may report an aborted collective as successful, so the caller must check for an abort separately.
-    """
-    work.wait()
+def abort_in_group(backend: Any, handle: int) -> None:
+    """Call NCCL's abort on this thread, so that the abort becomes part of an open `libnccl.group`."""
+    if _newer_class() is not None:
+        backend.abort()
+        return
+    # The older class aborts on another thread, and hides NCCL's error from a launch that is still polling.
+    # That launch would poll until `PATIENCE` runs out. The class cannot be told of a direct abort, so the
+    # object must never be used again. Its destructor would abort the communicator a second time.
+    leak(backend)
+    libnccl.abort(handle)

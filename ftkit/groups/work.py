@@ -22,7 +22,6 @@ from torch.distributed import Work
 
 from ftkit.errors import GroupError
 from ftkit.groups.threads import TorchThread
-from ftkit.groups.torch_nccl import last_word, order_stream
 
 _SLICE_S = 0.02
 _SLICE = timedelta(seconds=_SLICE_S)
@@ -185,15 +184,6 @@ class PeerWork(Work):
 class StreamOwner(Protocol):
     """What a `StreamWork` needs to know about the NCCL process group that runs its collective."""
 
-    backend: Any
-
-    @property
-    def is_aborting(self) -> bool:
-        """Return True while an abort is in progress.
-
-        During an abort, any query to torch would block while holding the GIL.
-        """
-
     def problem(self) -> GroupError | None:
         """Return the error that has made the session unusable, or None if the session is healthy."""
 
@@ -219,7 +209,6 @@ class StreamWork(Work):
         super().__init__()
         self._inner = inner
         self._owner = owner
-        self._backend = owner.backend  # torch's work points to the backend but does not keep it alive.
         self._is_well = False
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -246,7 +235,7 @@ class StreamWork(Work):
         if not self._inner.is_completed():
             return False
         try:
-            last_word(self._inner)
+            self._inner.wait()
         except RuntimeError as error:
             raise self._owner.failed(str(error)) from error
         self._check()  # An aborted collective looks like a successful one.
@@ -261,7 +250,7 @@ class StreamWork(Work):
 
     def is_completed(self) -> bool:
         """Return True if the collective has ended on the device, successfully or not."""
-        return self._is_well or (not self._owner.is_aborting and self._inner.is_completed())
+        return self._is_well or self._inner.is_completed()
 
     def get_future(self) -> torch.futures.Future[Any]:
         """Return torch's own future for the collective.
@@ -280,7 +269,7 @@ class StreamWork(Work):
         self._check()
         if not self._is_well:
             try:
-                order_stream(self._inner)
+                self._inner.synchronize()
             except RuntimeError as error:
                 raise self._owner.failed(str(error)) from error
 

@@ -6,16 +6,18 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
 
 from ftkit.errors import Aborted, ConfigError, GroupError
-from ftkit.groups import torch_nccl
+from ftkit.groups import nccl, torch_nccl
 from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.groups.store import RendezvousStore
 from tests.conftest import wait_until
@@ -145,9 +147,9 @@ def test_a_collective_that_ends_too_late_fails_the_group_and_frees_the_device(
 
 def test_an_error_of_the_network_fails_the_group_but_not_the_process(pair: Pair) -> None:
     """torch's watchdog would kill the process, so this group has none; other groups keep theirs."""
-    assert os.environ.get(torch_nccl.NO_WATCHDOG, "0") == "0"
+    assert nccl_stand_in.getenv(torch_nccl.NO_WATCHDOG) == "0"
     work = pair.groups[0].allreduce(torch.ones(3))
-    inner = work._inner
+    inner = work._inner._inner
     inner.group.break_down(inner, "remote process exited")
     with pytest.raises(GroupError, match="remote process exited"):
         work.wait(LONG)
@@ -204,17 +206,97 @@ def test_a_communicator_that_does_not_form_is_abandoned(pair: Pair, monkeypatch:
     assert aborted.wait(15)
 
 
+class Slow(nccl_stand_in.ProcessGroupNCCL):
+    """A group whose initialization takes half a second."""
+
+    def eager_connect_single_device(self, device: torch.device) -> None:
+        time.sleep(0.5)
+
+
+def test_a_slow_initialization_may_outlast_the_wait_for_the_ranks(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first initialization in a process can take a minute, although every rank is present."""
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", Slow)
+    nccl_stand_in.device.finish()
+    pair.groups[0].configure(pair._store.address, "slow", 0, 1, timeout_s=0.2)
+    assert pair.groups[0].configured
+
+
+def test_an_initialization_that_times_out_names_nccl_and_no_peer(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", Slow)
+    monkeypatch.setattr(nccl, "_INIT_S", 0.3)
+    with nccl_stand_in.a_gpu():
+        group = ProcessGroupNCCL(timeout_s=0.1, device="cpu")
+    with group, pytest.raises(GroupError, match=r"within 0\.3 s: .* NCCL did not finish its initialization"):
+        group.configure(pair._store.address, "slower", 0, 1, timeout_s=0.1)
+
+
+@pytest.mark.parametrize("version", ["2.7.1", "2.9.1+cu128"])
+def test_a_torch_release_whose_nccl_groups_hang_is_refused(
+    monkeypatch: pytest.MonkeyPatch, version: str
+) -> None:
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    monkeypatch.setattr(torch, "__version__", type(torch.__version__)(version))
+    with nccl_stand_in.a_gpu(), pytest.raises(ConfigError, match=r"2\.10 or newer.*ProcessGroupGloo"):
+        ProcessGroupNCCL(device="cpu")
+
+
+@pytest.mark.parametrize(("given", "kept"), [("2", "2"), ("0", "0"), (None, "3")])
+def test_forming_a_group_neither_calls_setenv_nor_changes_the_settings_of_other_groups(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, given: str | None, kept: str
+) -> None:
+    """A group forms on a background thread, and `setenv` there can crash a thread that is in `getenv`."""
+    monkeypatch.setenv(torch_nccl.ON_ERROR, given or "")
+    if given is None:
+        monkeypatch.delenv(torch_nccl.ON_ERROR)
+    torch_nccl.prepare(1.0)
+    seen: list[str | None] = []
+    calls: list[object] = []
+
+    class Reading(nccl_stand_in.ProcessGroupNCCL):
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments)
+            seen.append(nccl_stand_in.getenv(torch_nccl.ON_ERROR))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(dist, "ProcessGroupNCCL", Reading)
+        for name in ("putenv", "unsetenv"):
+            patch.setattr(os, name, lambda *arguments: calls.append(arguments))
+        pair.meet()
+    assert (seen, calls) == (["0", "0"], [])
+    assert nccl_stand_in.getenv(torch_nccl.ON_ERROR) == kept
+
+
+def test_no_thread_queries_torch_during_a_launch(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """torch would remember NCCL's answer "in progress", and would miss all later network errors."""
+    first = pair.groups[0].allreduce(torch.ones(3))
+    torch_work, queries = first._inner._inner, []
+
+    def slow_launch(*arguments: Any) -> object:
+        with monkeypatch.context() as patch, ThreadPoolExecutor() as pool:
+            patch.setattr(torch_work, "is_completed", lambda: queries.append("query"))
+            assert not pool.submit(first.is_completed).result()
+        return torch_work
+
+    monkeypatch.setattr(torch_work.group, "broadcast", slow_launch, raising=False)
+    pair.groups[0].broadcast(torch.ones(3))
+    assert not queries
+
+
 _HANGING = """
-import logging, threading
-from ftkit.groups import nccl
+import logging, threading, torch
+from ftkit.groups import communicator
 
 class Stuck:
     def abort(self):
         threading.Event().wait()
 
 logging.basicConfig(format="%(message)s")
-nccl._HANGS_S = 0.5
-nccl._Abort(Stuck()).begin()
+communicator._HANGS_S = 0.5
+communicator.Communicator(Stuck(), torch.device("cpu")).begin_abort()
 threading.Event().wait(60)
 """
 

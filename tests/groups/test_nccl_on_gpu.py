@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from ftkit.errors import Aborted, GroupError
-from ftkit.groups import nccl
+from ftkit.groups import communicator, nccl
 from ftkit.groups.store import RendezvousStore
 from tests.algorithms.hsdp_world import Place, World
 from tests.conftest import wait_until
@@ -56,6 +57,8 @@ class Member:
 
 def in_a_group(place: Place, _: object, case: Any, store: str, folder: Path) -> Any:
     """Run a case, and check that the first two members can continue afterwards."""
+    # After a collective of the script's own, torch and NCCL ignore changes of their environment variables.
+    dist.all_reduce(torch.ones(1, device="cuda"))
     member = Member(place.group, store, folder)
     with member.group:
         member.meet(3)
@@ -107,13 +110,13 @@ def test_steps_and_quorums_leak_no_memory(run: Any) -> None:
 
 
 def one_dies_while_forming(member: Member) -> None:
-    nccl._HANGS_S = 1.0
+    communicator._HANGS_S = 1.0
     if member.rank == 2:
         order("die-while-forming")
     Timer(1.0, member.group.abort).start()
     with suppress(Aborted):
         member.meet(3)
-    time.sleep(2 * nccl._HANGS_S)
+    time.sleep(2 * communicator._HANGS_S)
 
 
 @emulated
@@ -122,16 +125,68 @@ def test_a_death_while_the_communicator_forms_neither_crashes_nor_blocks_the_oth
 
 
 def the_network_breaks(member: Member) -> None:
+    """Before the error, another thread queries collectives during launches, as the watchdog does."""
+    works = [member.group.allreduce(torch.ones(3, device="cuda")) for _ in range(20)]
+    with ThreadPoolExecutor() as pool:
+        asking = pool.submit(lambda: [work.wait(LONG) for work in works])
+        while len(works) < 60:
+            works.append(member.group.allreduce(torch.ones(3, device="cuda")))
+        asking.result()
+    works[-1].wait(LONG)
+    member.wait_for_all("warm", 3)
     if member.rank == 0:
         work = member.group.allreduce(torch.ones(3, device="cuda"))
         order("break")
-        with pytest.raises(GroupError, match="failed"):
+        with pytest.raises(GroupError, match=r"failed.*NCCL"):
             work.wait(LONG)
+    member.wait_for_all("broken", 3)
 
 
 @emulated
 def test_an_error_of_the_network_fails_the_group_but_not_the_process(run: Any) -> None:
     assert all(run(the_network_breaks))
+
+
+def one_never_connects(member: Member) -> None:
+    """Without the interruption, each of these launches would block for 30 minutes."""
+    group, large = member.group, torch.ones(2**21, device="cuda")
+    launches = {
+        "bucket": lambda: group.allreduce(large),
+        "transfer": lambda: (group.send, group.recv)[member.rank](large, 2),
+        "timeout": lambda: group.allreduce(large),
+    }
+    for name, launch in launches.items():
+        group.timeout_s = 1.0 if name == "timeout" else 30.0
+        member.meet(3)
+        member.wait_for_all(f"formed-{name}", 3)
+        if member.rank < 2:
+            if name != "timeout":
+                Timer(0.5, group.abort).start()
+            with pytest.raises(GroupError, match="within 1 s" if name == "timeout" else "aborted"):
+                launch().wait(LONG)
+            torch.cuda.synchronize()
+        member.wait_for_all(f"interrupted-{name}", 3)
+    group.timeout_s = 30.0
+
+
+def test_a_launch_that_connects_to_an_absent_peer_can_be_interrupted(run: Any) -> None:
+    """NCCL connects inside the first launch that needs a peer, and torch polls until that has succeeded."""
+    assert all(run(one_never_connects))
+
+
+def sends_in_a_ring(member: Member) -> None:
+    sent, received = torch.full((2**18,), member.rank + 1.0, device="cuda"), torch.zeros(2**18, device="cuda")
+    steps = [
+        lambda: member.group.send(sent, (member.rank + 1) % 3),
+        lambda: member.group.recv(received, (member.rank - 1) % 3),
+    ]
+    for step in steps if member.rank == 0 else steps[::-1]:
+        step().wait(LONG)
+    assert received[-1].item() == (member.rank - 1) % 3 + 1
+
+
+def test_send_and_recv_move_a_tensor_between_two_ranks(run: Any) -> None:
+    assert all(run(sends_in_a_ring))
 
 
 def test_replicas_that_share_a_gpu_get_an_error_with_advice(tmp_path: Path) -> None:

@@ -29,7 +29,13 @@ def header() -> str:
 @pytest.mark.skipif(torch.__version__ < "2.15", reason="the newer class is not used with this release")
 def test_the_newer_class_supports_lazy_init_and_not_terminating_the_process() -> None:
     declared = read("nccl2/ProcessGroupNCCL.hpp")
-    for words in ("lazy_init", "void setTimeout(", torch_nccl.ON_ERROR, "NEVER terminates the process"):
+    for words in (
+        "lazy_init",
+        "void setTimeout(",
+        torch_nccl.ON_ERROR,
+        "NEVER terminates the process",
+        "has no watchdog",
+    ):
         assert words in declared
 
 

@@ -16,6 +16,7 @@ Host memory represents device memory, so code that reads a result too early gets
 
 from __future__ import annotations
 
+import ctypes
 import os
 import queue
 import threading
@@ -31,9 +32,19 @@ import torch
 import torch.distributed as dist
 from torch.distributed import Work
 
+from ftkit.groups import torch_nccl
+
 REDUCTIONS = ("allreduce", "reduce_scatter", "_reduce_scatter_base")
 OTHERS = ("allgather", "_allgather_base", "broadcast", "alltoall_base", "barrier", "send", "recv")
 OPERATIONS = (*REDUCTIONS, *OTHERS)
+
+
+def getenv(name: str) -> str | None:
+    """Read a variable as torch's C++ code does. `os.environ` is a copy that only Python updates."""
+    libc = ctypes.CDLL(None)
+    libc.getenv.restype = ctypes.c_char_p
+    value = libc.getenv(name.encode())
+    return None if value is None else value.decode()
 
 
 class Device:
@@ -116,7 +127,7 @@ class ProcessGroupNCCL:
         self._meet = lambda: dist.ProcessGroupGloo(store, rank, size, timeout=timedelta(seconds=30))
         self._gloo: Any = None
         self.timeout = options._timeout
-        self.waits_on_cpu = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0") == "1"
+        self.waits_on_cpu = getenv("TORCH_NCCL_BLOCKING_WAIT") == "1"
         self.has_watchdog = not self.waits_on_cpu
         self._aborted = threading.Event()
         self._stream: queue.Queue[NcclWork] = queue.Queue()
@@ -186,6 +197,7 @@ def a_gpu() -> Iterator[None]:
 def install(put: Callable[[Any, str, Any], None] = setattr) -> None:
     """Replace torch's NCCL with this fake."""
     put(dist, "ProcessGroupNCCL", ProcessGroupNCCL)
+    put(torch_nccl, "OLDEST", "0")
     put(dist, "ProcessGroupNCCL2", None)
     put(dist, "is_nccl_available", lambda: True)
     put(torch.cuda, "set_device", lambda _: None)

@@ -1,0 +1,63 @@
+"""Call the few functions of NCCL's C API that torch's classes do not offer in a usable form.
+
+The functions come from the NCCL library that torch has loaded. A handle is the address of an `ncclComm_t`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import torch
+
+_SUCCESS, _IN_PROGRESS = 0, 7
+
+
+@cache
+def _function(name: str) -> Any:
+    """Find a function as the dynamic linker does: among the global symbols, and then in torch's libraries."""
+    for path in (None, torch._C.__file__):
+        if function := getattr(ctypes.CDLL(path), name, None):
+            return function
+    return None
+
+
+def _check(result: int) -> None:
+    if result not in (_SUCCESS, _IN_PROGRESS):
+        describe = _function("ncclGetErrorString")
+        describe.restype = ctypes.c_char_p
+        raise RuntimeError(f"NCCL error: {describe(result).decode()}")
+
+
+def is_available() -> bool:
+    """Return False if torch has no NCCL, or has linked NCCL statically and hides its functions."""
+    return _function("ncclCommAbort") is not None
+
+
+def check_health(handle: int) -> None:
+    """Raise RuntimeError if the communicator has had an asynchronous error, such as a lost connection."""
+    state = ctypes.c_int(_SUCCESS)
+    _check(_function("ncclCommGetAsyncError")(ctypes.c_void_p(handle), ctypes.byref(state)))
+    _check(state.value)
+
+
+def abort(handle: int) -> None:
+    """Abort and free a communicator."""
+    _check(_function("ncclCommAbort")(ctypes.c_void_p(handle)))
+
+
+@contextmanager
+def group() -> Iterator[None]:
+    """Group this thread's calls to NCCL.
+
+    An abort inside a group stops the communicator's operations immediately. NCCL frees the communicator only
+    when the group ends.
+    """
+    _check(_function("ncclGroupStart")())
+    try:
+        yield
+    finally:
+        _check(_function("ncclGroupEnd")())
