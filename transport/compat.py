@@ -69,7 +69,7 @@ class WrappingTransport:
         Return this process's rank as JSON.
         """
         deprecated("DistributedTransport.send", "remove the call, because sending starts automatically")
-        rank = self._send(publication, query.get("group", ""), int(query["to"]), int(query["tag"]))
-        if rank is None:
+        sending = self._send(publication, query.get("group", ""), int(query["to"]), int(query["tag"]))
+        if sending is None:
             raise ValueError("this source cannot send to the requested rank of the requested process group")
-        return json.dumps({"rank": rank})
+        return json.dumps({"rank": sending.rank})

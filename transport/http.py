@@ -193,7 +193,7 @@ class HTTPTransport(DeprecatedHTTPNames):
     def _put(self, encoded: Encoded, *, snapshot: bool = False) -> None:
         for device in encoded.devices:
             wait_for_device(device)  # queued kernels may still write to the state
-        memory = Memory(encoded.views, on_cpu=encoded.on_cpu)
+        memory = Memory(encoded.views, on_cpu=encoded.on_cpu, tensors=encoded.tensors)
         if snapshot:
             spare, self._spare = self._spare, None
             memory = copy_of(encoded.size, [(0, encoded.views(0, encoded.size))], spare)
@@ -320,7 +320,7 @@ class HTTPTransport(DeprecatedHTTPNames):
         fetch = OfferFetch(
             source,
             into,
-            replace(self._settings(progress), stream=None),
+            replace(self._settings(progress), stream=None, to_device=False),
             deadline_s=deadline_s,
             progress=progress,
             before_write=before_write,

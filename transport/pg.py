@@ -2,13 +2,18 @@
 
 The fetching process (the joiner) asks one source over HTTP to send its state over the group. Large tensors
 are sent in place, and small tensors are packed together into shared messages. As with gradients, there is no
-checksum, and integrity relies on TCP. All bytes therefore come from a single source, because a different
-source might hold diverged data. The bytes are accepted only if the source confirms that its memory did not
-change during the transfer.
+checksum, and integrity relies on the network. All bytes therefore come from a single source, because a
+different source might hold diverged data. The bytes are accepted only if the source confirms that its memory
+did not change during the transfer.
 
 Any data that the group fails to deliver is fetched over HTTP with checksums. The group is not used for
-resharding, for tensors on a device, or when the source is on the same host and its memory can be read
-directly (`near.py`). Nothing is pickled.
+resharding. Nothing is pickled.
+
+A gloo group sends host memory. It is not used for tensors on a device, or when the source is on the same host
+and its memory can be read directly (`near.py`).
+
+An NCCL group sends from device to device (`nccl.py`). NCCL does not report that a peer has died or aborted.
+Both sides therefore keep the HTTP connection of the request open, and abort when it closes too early.
 
 The caller owns the process group. This module aborts the group when an operation fails or is abandoned,
 because the operation could otherwise still write into memory later.
@@ -26,13 +31,13 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from itertools import count, pairwise
-from typing import Final, Protocol
+from itertools import chain, count, pairwise
+from typing import Final, Protocol, TypeVar
 from urllib.parse import quote
 
 import numpy as np
 import torch
-from torch.distributed import ProcessGroup, Work
+from torch.distributed import ProcessGroup
 
 from transport import wire
 from transport.api import Progress
@@ -40,8 +45,10 @@ from transport.compat import WrappingTransport, deprecated
 from transport.http import HTTPTransport
 from transport.joiner.ask import SMALL_BODY, ask, checked_body
 from transport.joiner.context import FetchContext, Over, Settings
-from transport.joiner.link import Garbled, Lost
-from transport.source.publication import Content
+from transport.joiner.link import Garbled, Link, Lost
+from transport.nccl import Batched, Launcher, Peers, device_of
+from transport.source.memory import Memory
+from transport.source.publication import Content, Sending
 from transport.state.manifest import Manifest
 
 logger = logging.getLogger(__name__)
@@ -64,15 +71,14 @@ Each transfer needs its own range of send/receive tags. This is the number of su
 """
 TAGS: Final = 1 << 20
 
+_Message = TypeVar("_Message", torch.Tensor, list[torch.Tensor])
 
-class Peers(Protocol):
-    """The methods of a process group that this module uses."""
 
-    def send(self, tensors: list[torch.Tensor], to: int, tag: int, /) -> Work:
-        """Begin to send a tensor."""
+class Pending(Protocol):
+    """A send or receive that has begun."""
 
-    def recv(self, tensors: list[torch.Tensor], source: int, tag: int, /) -> Work:
-        """Begin to receive a tensor, in place."""
+    def wait(self, timeout: timedelta, /) -> bool:
+        """Wait for the operation. Raise an error or return False if it fails or times out."""
 
 
 class Group:
@@ -83,6 +89,8 @@ class Group:
         abort: a function that fails all pending operations on the group, and returns when none of them can
             write into memory any more. Without it, aborting takes up to `timeout_s`.
         timeout_s: the time limit for one message.
+        device: the GPU of an NCCL group, or None for a group that sends host memory. An NCCL group needs
+            `abort`, because its operations never end by themselves.
     """
 
     def __init__(
@@ -94,15 +102,20 @@ class Group:
         size: int,
         abort: Callable[[], None] | None = None,
         timeout_s: float = 30.0,
+        device: torch.device | str | None = None,
     ) -> None:
         if timeout_s <= 0:
             raise ValueError("timeout_s must be positive")
+        if device is not None and abort is None:
+            raise ValueError("a group with a `device` needs an `abort` function")
+        self.launcher = None if device is None else Launcher(peers, torch.device(device))
+        """The thread that sends and receives on an NCCL group, or None for a group that sends host memory."""
         self.name, self.rank, self.size = name, rank, size
         self.peers, self.timeout_s = peers, timeout_s
         self.ended = False
         """Whether the group has been aborted and must not be used any more."""
         self._abort = abort
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._states = count()
 
     @classmethod
@@ -113,44 +126,65 @@ class Group:
         *,
         abort: Callable[[], None] | None = None,
         timeout_s: float = 30.0,
+        device: torch.device | str | None = None,
     ) -> Group:
-        """Wrap a torch process group that sends CPU tensors."""
-        return cls(group, name, rank=group.rank(), size=group.size(), abort=abort, timeout_s=timeout_s)
+        """Wrap a torch process group that uses gloo or NCCL.
+
+        A group with both backends uses gloo, unless you pass its GPU as `device`. For NCCL, `abort` defaults
+        to the backend's own `abort`.
+
+        Raises:
+            ValueError: the NCCL group has no communicator yet, or `device` does not belong to an NCCL group.
+        """
+        peers: Peers = group
+        device = device_of(group) if device is None else torch.device(device)
+        if device is not None:
+            peers = Batched.of(group, device, abort)
+            abort = peers.abort
+        rank, size = group.rank(), group.size()
+        return cls(peers, name, rank=rank, size=size, abort=abort, timeout_s=timeout_s, device=device)
+
+    @property
+    def label(self) -> str:
+        """The name of the group in a request. It includes the backend, on which both sides must agree."""
+        return self.name if self.launcher is None else f"{self.name} (nccl)"
 
     def new_tag(self) -> int:
         """Reserve a range of message tags for the transfer of one state, and return the first tag."""
         return next(self._states) % MAX_STATES * TAGS
 
     def cut(self, why: str = "a pending message was abandoned") -> None:
-        """Stop using the group, and make all its pending operations fail."""
+        """Stop using the group, and make all its pending operations fail.
+
+        If another thread is already aborting the group, wait until it has finished.
+        """
         with self._lock:
             ended, self.ended = self.ended, True
-        if ended:
-            return
-        logger.warning(
-            "aborting process group %s and transferring the rest of the state over HTTP; the cause was: %s",
-            self.name,
-            why,
-        )
-        if self._abort is not None:
-            self._abort()
+            if ended:
+                return
+            logger.warning("aborting process group %s during a state transfer: %s", self.name, why)
+            abort = self._abort or (lambda: None)
+            if self.launcher is None:
+                abort()
+            else:
+                self.launcher.stop(why, abort)
 
     def move(
         self,
-        begin: Callable[[list[torch.Tensor], int, int], Work],
+        begin: Callable[[list[torch.Tensor], int, int], Pending],
         other: int,
         tag: int,
-        tensors: Iterable[torch.Tensor],
+        tensors: Iterable[_Message],
         deadline: float = float("inf"),
-    ) -> Generator[torch.Tensor, None, None]:
+    ) -> Generator[_Message, None, None]:
         """Send or receive tensors, a few at a time, and yield each tensor when it is complete.
 
         If an operation fails or times out, the group is aborted and `Lost` is raised. The group is also
-        aborted if the caller stops iterating.
+        aborted if the caller stops iterating. A list of tensors is passed to `begin` as one message.
         """
-        under_way: deque[tuple[Work, torch.Tensor]] = deque()
+        under_way: deque[tuple[Pending, _Message]] = deque()
 
-        def wait() -> torch.Tensor:
+        def wait() -> _Message:
             work, tensor = under_way[0]
             left = max(0.001, deadline - time.monotonic())
             if not work.wait(timedelta(seconds=min(self.timeout_s, left))):
@@ -162,7 +196,8 @@ class Group:
 
         try:
             for each, tensor in zip(count(tag), tensors, strict=False):
-                under_way.append((begin([tensor], other, each), tensor))
+                pieces = tensor if isinstance(tensor, list) else [tensor]
+                under_way.append((begin(pieces, other, each), tensor))
                 if len(under_way) == UNDER_WAY:
                     yield wait()
             while under_way:
@@ -199,82 +234,147 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         self._group, self.sender = group, self._send
 
     def _settings(self, progress: Callable[[Progress], None] | None) -> Settings:
-        settings = super()._settings(progress)
-        return settings if self._group is None else replace(settings, stream=partial(self._take, self._group))
+        settings, group = super()._settings(progress), self._group
+        if group is None:
+            return settings
+        return replace(settings, stream=partial(self._take, group), to_device=group.launcher is not None)
 
     def _take(self, group: Group, context: FetchContext) -> Generator[int, None, None]:
         """Receive the whole state over the process group, and yield the size of each message.
 
-        An HTTP request asks the source that sent the manifest to start sending. Nothing is yielded if that
-        source cannot use the group. The group is also skipped for a source on this host whose memory can be
-        read directly.
+        An HTTP request asks the source that sent the manifest to start sending. Nothing is yielded if either
+        side cannot use the group.
         """
         manifest, _, destination = context.work
+        launcher = group.launcher
+        if group.ended or (launcher is None and not destination.in_place(0, manifest.size)):
+            return
         assert context.reference is not None
-        link = context.new_link(context.reference)
-        try:
+        with ExitStack() as stack:
+            link = context.new_link(context.reference)
+            stack.callback(context.drop_link, link)
             link.open()
-            if group.ended or (self._same_host and link.is_local):
-                return
+            if launcher is not None:
+                if not launcher.begin_transfer(receives=True):
+                    return
+                stack.callback(launcher.end_transfer)
+            elif self._same_host and link.is_local:
+                return  # Reading the source's memory directly is faster than gloo.
             context.hold(group)
+            stack.callback(context.let_go, group)
             tag = group.new_tag()
-            what = context.route("sent", f"to={group.rank}&tag={tag}&group={quote(group.name, safe='')}")
-            try:
-                reply = ask(link, context.version, what, {"If-Match": f'"{manifest.etag}"'})
-                answer = checked_body(link, reply, SMALL_BODY)
-                if answer and not (answer.isdigit() and int(answer) < group.size):
-                    raise Garbled("the source reported an invalid rank in the process group")
-            except (Lost, Garbled, Over, wire.Stalled) as error:
-                group.cut(f"the request to a source failed, but the source may still be sending: {error!r}")
-                raise
-            if not answer:
-                return
-            receive = partial(group.move, group.peers.recv, int(answer), deadline=context.deadline)
-            places = (_place(destination.views(*each)) for each in messages(manifest))
-            with closing(receive(tag + 1, places)) as received:
-                for (start, end), tensor in zip(messages(manifest), received, strict=True):
-                    _spread(tensor, destination.views(start, end))
-                    yield end - start
-            for _ in receive(tag, [_seal()]):
-                pass
-        finally:
-            context.let_go(group)
-            context.drop_link(link)
+            source = _request(group, context, link, tag)
+            if source is not None and launcher is not None:
+                yield from _receive_on_device(group, context, link, source, tag)
+            elif source is not None:
+                yield from _receive_on_host(group, context, source, tag)
 
-    def _send(self, publication: Content, name: str, to: int, tag: int) -> int | None:
-        """Start a background thread that sends the whole state to rank `to` of the process group.
+    def _send(self, content: Content, label: str, to: int, tag: int) -> Sending | None:
+        """Begin to send the whole state to rank `to` of the process group.
 
-        Return this process's rank, so that the receiver knows whom to receive from. Return None if the group
-        cannot be used for this transfer.
+        Return None if the group cannot be used for this transfer.
         """
         group = self._group
-        if group is None or group.ended or name != group.name or to == group.rank:
+        if group is None or group.ended or label != group.label or to == group.rank:
             return None
-        if not (0 <= to < group.size and 0 <= tag < MAX_STATES * TAGS and publication.memory.on_cpu):
+        if not (0 <= to < group.size and 0 <= tag < MAX_STATES * TAGS):
             return None
         # Read this before calling `has`, because `withdraw` may replace it with a partial copy.
-        source = publication.memory
-        if not publication.has(0, publication.manifest.size):
+        memory, launcher = content.memory, group.launcher
+        if not content.has(0, content.manifest.size) or (launcher is None and not memory.on_cpu):
             return None
         lasting = ExitStack()  # held until the state has been sent
-        memory = lasting.enter_context(source.reading(group.cut))
+        lasting.enter_context(memory.reading(group.cut))
 
-        def work() -> None:
-            parts = (_gather(publication.views(memory, *each)) for each in messages(publication.manifest))
+        def send(work: Callable[[], None]) -> None:
             with lasting:
                 try:
-                    for number, tensors in ((tag + 1, parts), (tag, iter([_seal()]))):
-                        for _ in group.move(group.peers.send, to, number, tensors):
-                            pass
+                    work()
                 except Lost as error:
-                    logger.info("version %s was not sent to rank %d: %s", publication.version, to, error)
+                    logger.info("version %s was not sent to rank %d: %s", content.version, to, error)
 
         try:
-            self._pool.start(work, "transport-send")
+            if launcher is None:
+                work = partial(_send_from_host, group, content, memory, to, tag)
+                self._pool.start(partial(send, work), "transport-send")
+                return Sending(group.rank)
+            if not launcher.begin_transfer(receives=False):
+                lasting.close()
+                return None
         except BaseException:
             lasting.close()
             raise
-        return group.rank
+        lasting.callback(launcher.end_transfer)
+        rest = partial(_send_from_device, group, content, memory, to, tag)
+        return Sending(group.rank, lambda is_gone: send(partial(rest, is_gone)))
+
+
+def _request(group: Group, context: FetchContext, link: Link, tag: int) -> int | None:
+    """Ask a source to send the state over the group. Return the source's rank, or None if it declines."""
+    manifest, _, _ = context.work
+    what = context.route("sent", f"to={group.rank}&tag={tag}&group={quote(group.label, safe='')}")
+    try:
+        reply = ask(link, context.version, what, {"If-Match": f'"{manifest.etag}"'})
+        answer = checked_body(link, reply, SMALL_BODY)
+        if answer and not (answer.isdigit() and int(answer) < group.size):
+            raise Garbled("the source reported an invalid rank in the process group")
+    except (Lost, Garbled, Over, wire.Stalled) as error:
+        group.cut(f"the request to a source failed, but the source may still be sending: {error!r}")
+        raise
+    return int(answer) if answer else None
+
+
+def _send_from_host(group: Group, content: Content, memory: Memory, to: int, tag: int) -> None:
+    parts = (_gather(content.views(memory, *each)) for each in messages(content.manifest))
+    for number, tensors in ((tag + 1, parts), (tag, iter([_seal()]))):
+        for _ in group.move(group.peers.send, to, number, tensors):
+            pass
+
+
+def _receive_on_host(group: Group, context: FetchContext, source: int, tag: int) -> Iterator[int]:
+    manifest, _, destination = context.work
+    places = (_place(destination.views(*each)) for each in messages(manifest))
+    with closing(group.move(group.peers.recv, source, tag + 1, places, context.deadline)) as received:
+        for (start, end), tensor in zip(messages(manifest), received, strict=True):
+            _spread(tensor, destination.views(start, end))
+            yield end - start
+    for _ in group.move(group.peers.recv, source, tag, [_seal()], context.deadline):
+        pass
+
+
+def _send_from_device(
+    group: Group, content: Content, memory: Memory, to: int, tag: int, is_gone: Callable[[], bool]
+) -> None:
+    """Send a state over NCCL. `is_gone` returns whether the receiver has closed its HTTP connection."""
+    assert group.launcher is not None
+    parts = (content.tensors(memory, *each) for each in messages(content.manifest))
+    for _ in group.move(partial(group.launcher.submit, is_gone), to, tag + 1, chain([[_opening()]], parts)):
+        pass
+    # The receiver closes the connection as soon as it has the seal, so that is no longer a sign of failure.
+    for _ in group.move(partial(group.launcher.submit, lambda: False), to, tag, [_device_seal(tag)]):
+        pass
+    # A send completes before its receive. The receiver would abort if `withdraw` closed the connection now.
+    until = time.monotonic() + group.timeout_s
+    while not (is_gone() or group.ended or time.monotonic() > until):
+        time.sleep(0.001)
+
+
+def _receive_on_device(
+    group: Group, context: FetchContext, link: Link, source: int, tag: int
+) -> Iterator[int]:
+    assert group.launcher is not None
+    manifest, _, destination = context.work
+    begin = partial(group.launcher.submit, link.gone)
+    places = chain([[_opening()]], (destination.tensors(*each) for each in messages(manifest)))
+    with closing(group.move(begin, source, tag + 1, places, context.deadline)) as received:
+        next(received)
+        for pieces in received:
+            yield sum(piece.numel() for piece in pieces)
+    expected = _device_seal(tag)
+    (seal,) = group.move(begin, source, tag, [torch.zeros_like(expected)], context.deadline)
+    if not torch.equal(seal, expected):
+        group.cut("the last message is not the source's confirmation")
+        raise Lost("the source did not confirm the data that it sent over the process group")
 
 
 def messages(manifest: Manifest) -> Iterator[tuple[int, int]]:
@@ -305,6 +405,22 @@ def _seal() -> torch.Tensor:
     change during the transfer.
     """
     return torch.zeros(1, dtype=torch.uint8, device="cpu")
+
+
+def _opening() -> torch.Tensor:
+    """Return the message that begins a transfer over NCCL.
+
+    It carries no data, because the launch that connects two ranks may outlive the transfer (`Batched.abort`).
+    """
+    return torch.zeros(1, dtype=torch.uint8, device="cpu")
+
+
+def _device_seal(tag: int) -> torch.Tensor:
+    """Return the message that ends a transfer over NCCL, with the same meaning as `_seal`.
+
+    The receiver checks the content, because an aborted NCCL receive completes without its data.
+    """
+    return torch.tensor(list(f"end of {tag:010d}".encode()), dtype=torch.uint8, device="cpu")
 
 
 def _tensor(view: memoryview) -> torch.Tensor:

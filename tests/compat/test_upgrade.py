@@ -5,8 +5,13 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
+import torch
+from torch.distributed import TCPStore
+
+from tests.transport.test_pg import make_groups, member_of, size_of, state
 
 pytestmark = pytest.mark.slow
 
@@ -86,3 +91,38 @@ def test_two_releases_refuse_to_mix_and_the_job_continues_after_a_full_restart(r
     assert newcomer.returncode == 2
     assert "schema is 1 here and 2 in the job" in error
     assert new.poll() is None
+
+
+PEER = """
+import sys, transport
+from torch.distributed import TCPStore
+from tests.transport.test_pg import Group, join_group, member_of, state
+group = Group(join_group(TCPStore("127.0.0.1", int(sys.argv[1]), is_master=False), 1, 2))
+with member_of(group) as member:
+    member.publish("old", state(1.0))
+    print(member.address, transport.__file__, flush=True)
+    got = member.fetch([input()], "new", state(0.0), deadline_s=30)
+    print(group.bytes_sent, float(got["large"]["w5"][-1]), flush=True)
+"""
+
+
+@pytest.mark.extended
+def test_the_transports_of_two_releases_exchange_states_over_gloo(release):
+    """The transport is also used without a job, where no protocol version keeps the releases apart."""
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    env = {**os.environ, "PYTHONPATH": f"{release}{os.pathsep}{ROOT}"}
+    command = [sys.executable, "-c", PEER, str(store.port)]
+    with subprocess.Popen(command, cwd=release, env=env, stdin=PIPE, stdout=PIPE, text=True) as old:
+        try:
+            (group,) = make_groups(1, store, others=1)
+            with member_of(group) as new:
+                address, path = old.stdout.readline().split()
+                assert str(release) in path
+                got = new.fetch([address], "old", state(0.0), deadline_s=30, reuse=True)
+                torch.testing.assert_close(got, state(1.0), rtol=0, atol=0)
+                new.publish("new", state(2.0))
+                sent, last = old.communicate(new.address + "\n", timeout=60)[0].split()
+        finally:
+            old.kill()
+    assert int(sent) == group.bytes_sent == size_of(state())
+    assert float(last) == state(2.0)["large"]["w5"][-1]

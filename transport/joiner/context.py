@@ -111,6 +111,8 @@ class Settings:
     The function receives the whole state at once, for example over a process group. It verifies no checksums.
     It is a generator, and yields the size in bytes of each piece that arrives.
     """
+    to_device: bool = False
+    """Whether `stream` can write to device memory directly."""
     known: Known | None = None
     """An optional source of checksums for the destination's tensors, which saves hashing them."""
     report_chunks: bool = False
@@ -362,13 +364,13 @@ class FetchContext:
         if right is not None:
             self.settle(chunk, right)
 
-    def _accept(self, chunk: int) -> None:
-        """Store a verified chunk in the destination tensors.
+    def _accept(self, chunk: int, *, written: bool = False) -> None:
+        """Store a verified chunk in the destination tensors, unless it is already `written` there.
 
         If other processes are downloading the same state, offer the chunk to them too.
         """
         _, ledger, destination = self.work
-        destination.accept(*ledger.bounds(chunk))
+        destination.accept(*ledger.bounds(chunk), written=written)
         if self.share is not None:
             self.share.add(chunk)
 
@@ -402,7 +404,7 @@ class FetchContext:
         """Record that the destination already held a correct copy of a chunk before the fetch."""
         _, ledger, _ = self.work
         start, end = ledger.bounds(chunk)
-        self._accept(chunk)
+        self._accept(chunk, written=True)
         with self.changed:
             ledger.verify(chunk)
             self.bytes_done += end - start

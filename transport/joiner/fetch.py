@@ -65,6 +65,8 @@ MIN_PRESENT: Final = 0.02
 
 Joiners can serve each other only if they fetch the same pieces, so a few equal tensors are ignored.
 """
+DEVICE_SPARE: Final = 256 << 20
+"""The bytes of device memory that a fetch over NCCL may use for tensors that it cannot receive in place."""
 
 Memories = Sequence[torch.Tensor | None]
 
@@ -89,13 +91,18 @@ class Fetch:
     ) -> None:
         if not sources:
             raise ValueError("a fetch needs at least one source")
-        if settings.stream is not None and own in joiners and len(joiners) <= len(sources):
-            # There are enough sources to give each joiner its own. With fewer sources, the joiners serve each
-            # other.
-            turn = joiners.index(own)
+        if (
+            settings.stream is not None
+            and own in joiners
+            and (settings.to_device or len(joiners) <= len(sources))
+        ):
+            # The joiners spread evenly over the sources. If there are too few sources, joiners that receive
+            # into host memory serve each other instead.
+            turn = joiners.index(own) % len(sources)
             sources, joiners = [*sources[turn:], *sources[:turn]], ()
         self._progress, self._deadline_s = progress, deadline_s
-        self._make_destination = make_destination or (lambda manifest: Destination(manifest, into))
+        spare = DEVICE_SPARE if settings.to_device else 0
+        self._make_destination = make_destination or (lambda manifest: Destination(manifest, into, spare))
         self._context = FetchContext(sources, version, settings, deadline_s)
         self._meter = Meter(self._context)
         self._report_at = 0.0
@@ -181,8 +188,8 @@ class Fetch:
             if manifest.hashes is None:
                 context.start_thread(Auditor(context).run)
             if context.bytes_done:
-                context.bytes_done = 0
-                Reuse(context, self._raise_if_hopeless).run()
+                arrived, context.bytes_done = context.bytes_done, 0
+                Reuse(context, self._raise_if_hopeless).run(arrived)
             with context.changed:
                 context.begun = True
                 context.changed.notify_all()
@@ -200,8 +207,7 @@ class Fetch:
         """
         context, stream = self._context, self._context.settings.stream
         manifest, _, destination = context.work
-        whole = context.selection is None and destination.in_place(0, manifest.size)
-        if stream is None or not manifest.size or not whole or context.swarm is not None:
+        if stream is None or not manifest.size or context.selection is not None or context.swarm is not None:
             return False
         source = context.reference
         assert source is not None
@@ -224,7 +230,7 @@ class Fetch:
             source.busy_s += time.monotonic() - begun
         if context.bytes_done < manifest.size:
             return False
-        destination.accept(0, manifest.size)
+        destination.accept_all()
         return True
 
     def end(self) -> None:

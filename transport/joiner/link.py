@@ -95,6 +95,10 @@ class Link:
         except OSError:  # The connection has just closed.
             return False
 
+    def gone(self) -> bool:
+        """Return True if the connection is closed, for example because the source has exited."""
+        return self._sock is None or wire.is_gone(self._sock)
+
     def open(self) -> None:
         """Connect to the source."""
         deadline = time.monotonic() + self._stall_s

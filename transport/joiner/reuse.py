@@ -33,20 +33,19 @@ class Reuse:
         """
         self._context, self._check = context, check
 
-    def run(self) -> None:
-        """Compare all chunks, and record the matching ones in the ledger."""
+    def run(self, arrived: int) -> None:
+        """Compare the chunks within the first `arrived` bytes, and record the matching ones in the ledger."""
         try:
-            self._run()
+            self._run(arrived)
         except Over:
             with self._context.changed:
                 self._check()
 
-    def _run(self) -> None:
+    def _run(self, arrived: int) -> None:
         _, ledger, destination = self._context.work
         begun = time.monotonic()
         for number in range(ledger.num_chunks):
-            here = destination.in_place(*ledger.bounds(number))
-            if here and not self._compare(ledger, destination, number):
+            if number * ledger.chunk >= arrived or not self._compare(ledger, destination, number):
                 break
         logger.info(
             "%d of %d MB of version %s were already present; the comparison took %.3f s",
@@ -69,6 +68,6 @@ class Reuse:
                     return False
                 context.wait(late - time.monotonic())
             context.check()
-        if checksum(destination.views(*ledger.bounds(number))) == expected:
+        if checksum(destination.read(*ledger.bounds(number))) == expected:
             context.keep(number)
         return True

@@ -142,8 +142,10 @@ class Connection:
             self._visit(response.asked, request)
             if response.content is not None and not response.content.has(response.start, response.end):
                 raise Withdrawn
-            self._send(response, request)
-            response.afterwards()
+            try:
+                self._send(response, request)
+            finally:
+                response.afterwards(self.gone)
         except Withdrawn:
             response = error(404, "nothing is published", latest=None)
             self._send(response, request)

@@ -36,8 +36,19 @@ class Memory:
     Any thread may call its methods.
     """
 
-    def __init__(self, views: Views, *, on_cpu: bool = True, copy: torch.Tensor | None = None) -> None:
+    def __init__(
+        self,
+        views: Views,
+        *,
+        on_cpu: bool = True,
+        copy: torch.Tensor | None = None,
+        tensors: Callable[[int, int], list[torch.Tensor]] | None = None,
+    ) -> None:
         self.views = views
+        self.tensors = tensors or (
+            lambda start, end: [torch.frombuffer(view, dtype=torch.uint8) for view in views(start, end)]
+        )
+        """A function that returns a byte range as flat uint8 tensors, without copying it from a device."""
         self.on_cpu = on_cpu
         """True if the memory is host memory, which a socket can send directly."""
         self.copy = copy

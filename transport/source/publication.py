@@ -17,10 +17,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
+import torch
 
 from transport.source.memory import Memory, Withdrawn, available_memory, copy_of
 from transport.source.visits import Mask, Visits
@@ -46,11 +47,25 @@ ANSWER_S: Final = 0.25
 """For how many seconds one request may hash pieces. The client then asks for the remaining checksums."""
 MAX_PARTS: Final = 16
 """The number of parts of a state whose checksums are remembered."""
-Sender = Callable[["Content", str, int, int], int | None]
+
+
+class Sending(NamedTuple):
+    """A transfer over a process group that a source has agreed to."""
+
+    rank: int
+    """The source's rank in the group."""
+    run: Callable[[Callable[[], bool]], None] | None = None
+    """The function that sends the state, or None if a background thread already sends it.
+
+    It must be called once, after the response. Its argument returns whether the client has disconnected.
+    """
+
+
+Sender = Callable[["Content", str, int, int], Sending | None]
 """A function that starts sending a published state over a process group.
 
 The arguments are the data to send, the group's name, the receiving rank and the first message tag. The
-function returns this process's rank in the group, or None if the state cannot be sent.
+function returns None if the state cannot be sent.
 """
 
 
@@ -145,6 +160,10 @@ class Publication:
     def views(self, memory: Memory, start: int, end: int) -> Iterator[memoryview]:
         """Yield bytes `start` to `end`. The caller must be a registered reader of `memory`."""
         return memory.views(start, end)
+
+    def tensors(self, memory: Memory, start: int, end: int) -> list[torch.Tensor]:
+        """Return the same bytes as `views`, as flat uint8 tensors that stay on their devices."""
+        return memory.tensors(start, end)
 
     def bounds(self, chunk: int) -> tuple[int, int]:
         """Return the byte range of a chunk."""
@@ -267,6 +286,10 @@ class ServedPart:
         """Yield bytes `start` to `end` of the part."""
         for span in self._part.spans(start, end):
             yield from memory.views(*span)
+
+    def tensors(self, memory: Memory, start: int, end: int) -> list[torch.Tensor]:
+        """Return the same bytes as `views`, as flat uint8 tensors that stay on their devices."""
+        return [tensor for span in self._part.spans(start, end) for tensor in memory.tensors(*span)]
 
     def hashes(self, first: int, last: int, memory: Memory) -> bytes:
         """Return the concatenated checksums of the part's chunks from `first` up to `last`."""

@@ -96,8 +96,11 @@ class Response:
     It is set only if the file's bytes differ from the bytes in memory, as with tied weights. With None,
     `content` is sent without conversion.
     """
-    afterwards: Callable[[], None] = lambda: None
-    """The work that the server does once it has sent this response."""
+    afterwards: Callable[[Callable[[], bool]], None] = lambda is_gone: None
+    """The work that the server does after this response, even if sending the response has failed.
+
+    The connection stays open during the call. The argument returns whether the client has disconnected.
+    """
 
     @property
     def content_length(self) -> int:
@@ -191,7 +194,7 @@ def _manifest(request: Request, publication: Publication) -> Response:
     with publication.memory.reading(lambda: None) as memory:
         raw = publication.manifest_json(memory, hashes={"0": False, "1": True}.get(asked))
     response = _checked(raw, "application/json")
-    response.afterwards = publication.look_up_checksums
+    response.afterwards = lambda is_gone: publication.look_up_checksums()
     return response
 
 
@@ -245,8 +248,13 @@ def _sent(request: Request, publication: Content) -> Response:
     except ValueError:
         return error(400, "to and tag must be numbers")
     send = publication.sender
-    rank = None if send is None else send(publication, query.get("group", ""), to, tag)
-    return _checked(b"" if rank is None else str(rank).encode())
+    sending = None if send is None else send(publication, query.get("group", ""), to, tag)
+    if sending is None:
+        return _checked(b"")
+    response = _checked(str(sending.rank).encode())
+    if sending.run is not None:
+        response.afterwards, response.close = sending.run, True
+    return response
 
 
 def _rows(request: Request, publication: Publication) -> Response:

@@ -5,8 +5,9 @@ constructor raises before anything is written. Each block (a contiguous range of
 in one of three ways:
 
 * If the local tensors have the same layout as at the source, directly into their memory.
-* If the local tensors have different strides, into a host buffer that is copied when it is complete.
-* If the local tensors are on a device, chunk by chunk through a small pool of host buffers.
+* If the local tensors have different strides, into a buffer that is copied when it is complete.
+* If the local tensors are on a device and the bytes come from a socket, chunk by chunk through a small pool
+  of host buffers.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from transport.state.dtypes import DTYPES
 from transport.state.layout import overlapping
 from transport.state.manifest import Block, Manifest, TensorEntry, find
 from transport.state.match import Target, match
-from transport.state.staging import Ring, on_device, wait_for_device
+from transport.state.staging import Ring, on_device, read_memory, wait_for_device
 from transport.state.tensors import (
     bytes_in_storage,
     covers,
@@ -71,8 +72,14 @@ class Destination:
     """The memory into which a state's bytes are received. It is thread safe after construction."""
 
     @torch.no_grad()
-    def __init__(self, manifest: Manifest, into: object) -> None:
+    def __init__(self, manifest: Manifest, into: object, device_spare: int = 0) -> None:
+        """Match the manifest with the local state `into`.
+
+        A device tensor whose strides differ from the source's needs a buffer. These buffers are on the device
+        as long as they fit into `device_spare` bytes together, and in host memory otherwise.
+        """
         self.manifest = manifest
+        self._device_spare = device_spare
         self._lock = threading.Lock()
         self._targets = match(manifest, into)
         self._results: list[object] = [target.result for target in self._targets]
@@ -123,6 +130,15 @@ class Destination:
                 result.append(buffer[max(first, at) - at : min(last, at + size) - at])
         return result
 
+    def tensors(self, start: int, end: int) -> list[torch.Tensor]:
+        """Return the memory for bytes `start` to `end` as flat uint8 tensors, which may be on devices."""
+        return [home.memory[low:high] for home, low, high in self._pieces(start, end)]
+
+    def read(self, start: int, end: int) -> Iterator[memoryview]:
+        """Yield the current content of `tensors(start, end)`. The next view may overwrite the last."""
+        for home, low, high in self._pieces(start, end):
+            yield from read_memory(home.memory, low, high)
+
     def _pieces(self, start: int, end: int) -> Iterator[tuple[_Home, int, int]]:
         """Split a range of the incoming bytes at the boundaries between blocks.
 
@@ -139,12 +155,15 @@ class Destination:
         return all(home.view is not None for home, _, _ in self._pieces(start, end))
 
     @torch.no_grad()
-    def accept(self, start: int, end: int) -> None:
-        """Record that the chunk at bytes `start` to `end` is received and verified. Call once per chunk."""
+    def accept(self, start: int, end: int, *, written: bool = False) -> None:
+        """Record that the chunk at bytes `start` to `end` is received and verified. Call once per chunk.
+
+        `written` means that the chunk is in the memory of `tensors`, and not in the memory of `views`.
+        """
         places = [
             (home.memory[low:high], home.block.offset + low - start)
             for home, low, high in self._pieces(start, end)
-            if home.view is None
+            if home.view is None and not written
         ]
         if places:
             self._ring.leave(start // self.manifest.chunk, places)
@@ -182,6 +201,9 @@ class Destination:
         is_new = direct is None
         if direct is None:
             device = torch.device("cpu") if present else device_for(entries[indices[0]], self._device)
+            if present and on_device(present[0][1]) and block.nbytes <= self._device_spare:
+                device = present[0][1].device
+                self._device_spare -= block.nbytes
             direct = torch.empty(block.nbytes, dtype=torch.uint8, device=device), set()
         memory, in_place = direct
         copies = [(entries[i], tensor) for i, tensor in present if i not in in_place]

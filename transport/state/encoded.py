@@ -92,6 +92,12 @@ class Encoded(DeprecatedEncodedNames):
             else:
                 yield from read_device(memory, low, high)
 
+    def tensors(self, start: int, end: int) -> list[torch.Tensor]:
+        """Return bytes `start` to `end` of the encoded tensor data as flat uint8 tensors, without a copy."""
+        return [
+            self.memories[number][low:high] for number, low, high in find(self.manifest.blocks, start, end)
+        ]
+
     def tobytes(self) -> bytes:
         """Return a copy of the whole file."""
         return b"".join((self.header, *map(bytes, self._file_data())))

@@ -1,0 +1,302 @@
+"""Send and receive messages on an NCCL process group, within the rules that NCCL sets.
+
+NCCL differs from gloo in four ways that matter for a state transfer:
+
+* It sends only device memory. A message that is not one piece of device memory is copied through a buffer on
+  the device.
+* It ignores tags, and runs the operations of a communicator in the order of their launches. A rank therefore
+  receives one state at a time, and does not send while it receives.
+* Only one thread at a time may use a communicator. One thread therefore launches and polls all messages.
+* The first launch for a peer connects to that peer. If the peer is dead, the launch may block until
+  torch's timeout, even after an abort. No other thread waits for a launch once the group has failed.
+
+This module has run only on an emulated device (`tests/emulator`). It knows nothing about states or HTTP.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final, Protocol
+
+import torch
+from torch.distributed import ProcessGroup, Work
+
+from transport.state.staging import wait_for_device
+
+IN_FLIGHT: Final = 4
+"""The maximum number of launched messages, for all transfers together. Each may need one device buffer."""
+POLL_S: Final = 5e-5
+"""The seconds between two checks of whether the device has finished a message."""
+WATCH_S: Final = 0.02
+"""The seconds between two checks of whether the peer has given up a transfer."""
+_ENDED: Final = timedelta(days=1)
+"""The timeout of a wait for a finished operation. torch counts a timeout from the operation's launch."""
+
+
+class Peers(Protocol):
+    """The methods of a process group that a state transfer uses."""
+
+    def send(self, tensors: list[torch.Tensor], to: int, tag: int, /) -> Work:
+        """Begin to send a tensor."""
+
+    def recv(self, tensors: list[torch.Tensor], source: int, tag: int, /) -> Work:
+        """Begin to receive a tensor, in place."""
+
+
+class Batched:
+    """One of torch's NCCL backends, which sends and receives on the communicator that it already has.
+
+    For a plain `send` or `recv`, torch's `ProcessGroupNCCL` creates another communicator for the two ranks,
+    and that creation cannot be aborted. An operation in a batch uses the group's own communicator. This class
+    uses torch's private methods for batches, because `batch_isend_irecv` accepts only registered groups.
+    """
+
+    def __init__(self, backend: Any, abort: Callable[[], None]) -> None:
+        self._backend, self._abort = backend, abort
+        self._lock = threading.Lock()
+        self._connected: set[tuple[str, int]] = set()
+        self._is_connecting = self._is_aborted = False
+
+    @classmethod
+    def of(cls, group: ProcessGroup, device: torch.device, abort: Callable[[], None] | None) -> Batched:
+        """Return the backend with which `group` sends tensors on `device`.
+
+        `abort` replaces the backend's own `abort`.
+
+        Raises:
+            ValueError: the backend is not NCCL, or has no communicator yet.
+        """
+        backend = group._get_backend(device) if isinstance(group, ProcessGroup) else group
+        if not _is_nccl(backend):
+            raise ValueError(f"the process group does not use NCCL for {device}; omit `device`")
+        if not getattr(backend, "_is_initialized", lambda: True)():
+            raise ValueError(
+                "the NCCL process group has no communicator yet, and two ranks cannot create it alone; "
+                "run a collective on all ranks first, or pass `device_id` to `init_process_group`"
+            )
+        return cls(backend, abort or backend.abort)
+
+    def send(self, tensors: list[torch.Tensor], to: int, tag: int, /) -> Work:
+        """Begin to send a tensor."""
+        return self._launch("send", tensors, to, tag)
+
+    def recv(self, tensors: list[torch.Tensor], source: int, tag: int, /) -> Work:
+        """Begin to receive a tensor, in place."""
+        return self._launch("recv", tensors, source, tag)
+
+    def abort(self) -> None:
+        """Abort the communicator, but never during a launch, which would then use freed memory.
+
+        A launch that connects to a peer may block for long. In that case, this method returns at once, and
+        the abort follows when the launch has ended. The first message from a peer must therefore be received
+        into memory that nothing else uses.
+        """
+        with self._lock:
+            self._is_aborted = True
+            if not self._is_connecting:
+                self._abort()
+
+    def _launch(self, method: str, tensors: list[torch.Tensor], peer: int, tag: int) -> Work:
+        with self._lock:
+            if self._is_aborted:
+                raise ConnectionError("the process group was aborted")
+            if (method, peer) in self._connected:
+                return self._batch(method, tensors, peer, tag)
+            self._connected.add((method, peer))
+            self._is_connecting = True
+        try:
+            return self._batch(method, tensors, peer, tag)
+        finally:
+            with self._lock:
+                self._is_connecting = False
+                if self._is_aborted:
+                    self._abort()
+
+    def _batch(self, method: str, tensors: list[torch.Tensor], peer: int, tag: int) -> Work:
+        self._backend._start_coalescing()
+        try:
+            getattr(self._backend, method)(tensors, peer, tag)
+        finally:  # An open batch would swallow this thread's later NCCL calls.
+            work: Work = self._backend._end_coalescing()
+        return work
+
+
+def device_of(group: ProcessGroup) -> torch.device | None:
+    """Return the GPU of a process group that can send only CUDA tensors, and None for any other group."""
+    if isinstance(group, ProcessGroup):
+        only_cuda = {device.type for device in group._device_types} == {"cuda"}
+    else:
+        only_cuda = _is_nccl(group)
+    return (group.bound_device_id or torch.device("cuda")) if only_cuda else None
+
+
+def _is_nccl(backend: object) -> bool:
+    name = getattr(backend, "name", None)
+    return callable(name) and "nccl" in name().lower()
+
+
+@dataclass(eq=False, slots=True)
+class Message:
+    """A send or receive that has been handed to a `Launcher`."""
+
+    launcher: Launcher
+    receives: bool
+    is_peer_gone: Callable[[], bool]
+    pieces: list[torch.Tensor]
+    """The memory of the message, as flat uint8 tensors on any devices."""
+    peer: int
+    tag: int
+    done: threading.Event = field(default_factory=threading.Event)
+
+    def wait(self, timeout: timedelta, /) -> bool:
+        """Wait until the message is complete, and return False on timeout.
+
+        Raises:
+            ConnectionError: the process group has failed, or the peer has given up the transfer.
+        """
+        until = time.monotonic() + timeout.total_seconds()
+        while not self.done.wait(WATCH_S if self.launcher.error is None else 0.0):
+            if self.launcher.error is not None:
+                raise ConnectionError(self.launcher.error)
+            if self.is_peer_gone():
+                raise ConnectionError(f"rank {self.peer} has exited or has given up the transfer")
+            if time.monotonic() > until:
+                return False
+        return True
+
+
+class Launcher:
+    """The thread that launches and polls all messages of one NCCL process group. All methods are thread-safe.
+
+    The thread runs only during transfers. It works on the device's default stream, so the caller must first
+    wait for any kernel on another stream that uses a message's memory.
+    """
+
+    def __init__(self, peers: Peers, device: torch.device) -> None:
+        if device == torch.device("cuda"):
+            device = torch.device("cuda", torch.cuda.current_device())
+        self._peers, self.device = peers, device
+        self.error: str | None = None
+        """The reason why no more messages can be sent or received."""
+        self._changed = threading.Condition()
+        self._writing = threading.Lock()
+        self._queue: deque[Message] = deque()
+        self._num_transfers = 0
+        self._receives = self._runs = False
+
+    def begin_transfer(self, *, receives: bool) -> bool:
+        """Reserve the group for a transfer, which `end_transfer` must end. Return False if it is in use.
+
+        Several transfers may send at once. A transfer that receives needs the group for itself: two ranks
+        that fetch from each other would otherwise both queue a send behind a receive, and deadlock.
+        """
+        with self._changed:
+            if self.error is not None or (self._num_transfers and (receives or self._receives)):
+                return False
+            if not self._runs:
+                threading.Thread(target=self._run, name="transport-nccl", daemon=True).start()
+            self._num_transfers += 1
+            self._receives, self._runs = receives, True
+            self._changed.notify_all()
+            return True
+
+    def end_transfer(self) -> None:
+        """Release the group after `begin_transfer`. The last transfer waits until the buffers are freed."""
+        with self._changed:
+            self._num_transfers -= 1
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: not self._runs or self._num_transfers or self.error is not None)
+
+    def submit(
+        self, is_peer_gone: Callable[[], bool], pieces: list[torch.Tensor], peer: int, tag: int
+    ) -> Message:
+        """Queue a message of the current transfer. The message is the concatenation of `pieces`."""
+        with self._changed:
+            message = Message(self, self._receives, is_peer_gone, pieces, peer, tag)
+            self._queue.append(message)
+            self._changed.notify_all()
+        return message
+
+    def stop(self, why: str, abort: Callable[[], None]) -> None:
+        """Fail all messages, call `abort`, and return when nothing can write to a message's memory."""
+        self._fail(why)
+        abort()
+        with self._writing:
+            pass
+
+    def _fail(self, why: str) -> None:
+        with self._changed:
+            self.error = self.error or why
+            self._queue.clear()
+            self._changed.notify_all()
+
+    def _run(self) -> None:
+        launched: deque[tuple[Message, Work, torch.Tensor | None]] = deque()
+        buffers: list[torch.Tensor] = []
+        try:
+            if self.device.type == "cuda":
+                torch.cuda.set_device(self.device)
+            while True:
+                with self._changed:
+                    if self.error is not None or not self._num_transfers:
+                        buffers.clear()
+                        self._runs = False
+                        self._changed.notify_all()
+                        return
+                    message = self._queue.popleft() if self._queue and len(launched) < IN_FLIGHT else None
+                if message is not None:
+                    launched.append((message, *self._launch(message, buffers)))
+                elif launched and launched[0][1].is_completed():
+                    self._finish(*launched.popleft(), buffers)
+                else:
+                    self._pause(len(launched))
+        except Exception as error:  # backends raise different exception types
+            self._fail(str(error) or repr(error))
+
+    def _pause(self, num_launched: int) -> None:
+        with self._changed:
+            if self.error is None and self._num_transfers and (not self._queue or num_launched == IN_FLIGHT):
+                self._changed.wait(POLL_S if num_launched else None)
+
+    def _launch(self, message: Message, buffers: list[torch.Tensor]) -> tuple[Work, torch.Tensor | None]:
+        """Launch a message, and return its work and the buffer that it uses, if any."""
+        tensor, *others = message.pieces
+        buffer = None
+        if others or tensor.device != self.device:
+            sizes = [piece.numel() for piece in message.pieces]
+            buffer = buffers.pop() if buffers else None
+            if buffer is None or buffer.numel() < sum(sizes):
+                buffer = torch.empty(sum(sizes), dtype=torch.uint8, device=self.device)
+            tensor = buffer[: sum(sizes)]
+            if not message.receives:
+                for place, piece in zip(torch.split(tensor, sizes), message.pieces, strict=True):
+                    place.copy_(piece)
+        if self.error is not None:
+            raise ConnectionError(self.error)
+        begin = self._peers.recv if message.receives else self._peers.send
+        return begin([tensor], message.peer, message.tag), buffer
+
+    def _finish(
+        self, message: Message, work: Work, buffer: torch.Tensor | None, buffers: list[torch.Tensor]
+    ) -> None:
+        """Complete a message that has ended on the device, and return its buffer to `buffers`."""
+        work.wait(_ENDED)  # raises if the operation has failed
+        with self._writing:
+            if self.error is not None:  # An aborted operation looks like a successful one.
+                return
+            if buffer is not None and message.receives:
+                sizes = [piece.numel() for piece in message.pieces]
+                for place, piece in zip(
+                    torch.split(buffer[: sum(sizes)], sizes), message.pieces, strict=True
+                ):
+                    piece.copy_(place)
+                for device in {piece.device for piece in message.pieces}:
+                    wait_for_device(device)
+        if buffer is not None:
+            buffers.append(buffer)
+        message.done.set()
