@@ -8,13 +8,14 @@ from __future__ import annotations
 import ctypes
 import os
 import re
+import signal
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ctypes import byref, c_float, c_int, c_size_t, c_uint, c_void_p
 from pathlib import Path
 from typing import Any
@@ -40,12 +41,14 @@ def emulate(*command: str | Path, gpus: int = 2, **settings: str) -> subprocess.
         cwd=HERE.parents[1],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
+        start_new_session=True,
         text=True,
     ) as process:
         try:
             out, errors = process.communicate(timeout=110)
         finally:
-            process.terminate()
+            with suppress(ProcessLookupError):  # A failed case may leave ranks that wait for a peer.
+                os.killpg(process.pid, signal.SIGKILL)
     return subprocess.CompletedProcess(whole, process.returncode, out, errors)
 
 

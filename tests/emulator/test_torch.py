@@ -1,0 +1,122 @@
+"""Test the checker and the count of host synchronizations through torch."""
+
+from __future__ import annotations
+
+import copy
+import os
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from tests.emulator.control import emulated, host_syncs
+from tests.emulator.driver import LARGE, broken_rules, communicator, on_a_thread
+
+pytestmark = [pytest.mark.gpu, emulated]
+
+
+def on_ranks(size: int, work: Callable[[int], None]) -> None:
+    """Run `work(rank)` in forked processes that share an NCCL process group."""
+    children = []
+    for rank in range(size):
+        children.append(os.fork())
+        if children[-1]:
+            continue
+        try:
+            os.environ["LOCAL_RANK"] = str(rank)
+            torch.set_num_threads(1)
+            torch.cuda.set_device(rank)
+            store = Path(os.environ["EMULATED_NETWORK"], "store").as_uri()
+            dist.init_process_group("nccl", init_method=store, rank=rank, world_size=size)
+            work(rank)
+            dist.destroy_process_group()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    assert [os.waitpid(child, 0)[1] for child in children] == [0] * size
+
+
+def plain_training() -> None:
+    # These imports are slow, so they happen only in this run, and before the ranks are forked.
+    import torch._dynamo
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    def train(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(batch).square().mean().backward()
+            optimizer.step()
+        return model(data.to(batch.device)).detach().cpu()
+
+    def work(rank: int) -> None:
+        expected, batch = train(copy.deepcopy(first), data), data.chunk(4)[rank].cuda()
+        ddp = torch.nn.parallel.DistributedDataParallel(copy.deepcopy(first).cuda())
+        torch.testing.assert_close(train(ddp, batch), expected)
+        for shape, names in [((4,), ("shard",)), ((2, 2), ("replicate", "shard"))]:
+            mesh, model = init_device_mesh("cuda", shape, mesh_dim_names=names), copy.deepcopy(first).cuda()
+            for module in (*model, model):
+                fully_shard(module, mesh=mesh)
+            torch.testing.assert_close(train(model, batch), expected)
+
+    torch.set_num_threads(1)
+    first, data = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(3))), torch.randn(8, 8)
+    on_ranks(4, work)
+
+
+def test_plain_ddp_fsdp2_and_hsdp_pass_the_checker_and_train_correctly() -> None:
+    assert not broken_rules(plain_training, gpus=4)
+
+
+def misuse() -> None:
+    def work(rank: int) -> None:
+        groups = [dist.new_group(), dist.new_group()]
+        small, other = torch.ones(1, device="cuda"), torch.ones(1, device="cuda")
+        for group in (*groups, None):
+            dist.all_reduce(small, group=group)
+        torch.cuda.synchronize()
+        first = dist.all_reduce(small, group=groups[rank], async_op=True)
+        dist.all_reduce(other, group=groups[1 - rank], async_op=True).wait()
+        first.wait()
+        torch.cuda.synchronize()
+
+        # torch 2.15 serializes the calls of these groups, so the second thread calls NCCL directly.
+        # That launch stays in progress, because its peer never connects.
+        direct, _ = communicator()
+        torch.cuda.set_device(rank)
+        on_a_thread(lambda: direct.allreduce(LARGE)).result()
+        dist.all_reduce(small)
+        direct.abort()
+
+    on_ranks(2, work)
+
+
+def test_misuse_of_torch_process_groups_fails_the_checker() -> None:
+    assert broken_rules(misuse) == {"order", "threads"}
+
+
+def test_only_the_calls_that_wait_on_a_gpu_count_as_host_synchronizations() -> None:
+    def count(call: Callable[[], object]) -> int:
+        before = host_syncs()
+        call()
+        return host_syncs() - before
+
+    one, pinned, event = torch.ones(1, device="cuda"), torch.ones(1, pin_memory=True), torch.cuda.Event()
+    event.record()
+    waiting = [
+        one.item,
+        one.cpu,
+        one.tolist,
+        one.nonzero,
+        pinned.cuda,
+        event.synchronize,
+        torch.cuda.synchronize,
+    ]
+    assert [*map(count, waiting)] == [1] * len(waiting)
+    others = [one.sum, event.query, event.wait, lambda: pinned.copy_(one, non_blocking=True)]
+    assert [*map(count, others)] == [0] * len(others)
