@@ -95,6 +95,13 @@ def test_the_padding_hides_short_waits_but_not_pauses():
     assert end_of_backward(12.0, 10.0, 0.1) == pytest.approx(12.07)
 
 
+def test_a_machine_that_cannot_keep_the_period_is_reported():
+    """A slow undisturbed rate would make the system's share look better than it is."""
+    rows = [{"system": name, "undisturbed_samples_per_s": n} for name, n in (("fast", 119.5), ("slow", 115))]
+    assert goodput.too_slow(rows, 3, 100.0).startswith("the steps of slow took")
+    assert not goodput.too_slow([rows[0], {"system": "failed", "error": "it crashed"}], 3, 100.0)
+
+
 def test_the_chart_labels_each_system_with_its_share_without_overlaps():
     losses = {"ftkit": 0.3, "torchft": 0.6, "torchrun": 9.0}
     curves = [Curve(system=name, label=name, lost_s=[0.0, lost, lost]) for name, lost in losses.items()]

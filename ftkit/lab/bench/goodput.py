@@ -79,6 +79,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
         each += [{"system": name, **kill} for kill in kills]
         curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
         progress(f"  {row['share_percent']}% of its undisturbed rate")
+    if warning := too_slow(rows, args.groups, args.period_ms):
+        notes["warning"] = warning
     if args.plot and curves:
         args.plot.write_text(as_svg(curves, schedule))
     return {
@@ -130,6 +132,21 @@ def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]
     }
     times = [since + schedule.seconds * n / PLOT_POINTS for n in range(PLOT_POINTS + 1)]
     return row, kills, timeline.lost_s(times, undisturbed)
+
+
+def too_slow(rows: list[Row], groups: int, period_ms: float) -> str:
+    """Return a warning if a system did not keep the period without faults, or "" if all systems did."""
+    slow = [
+        row["system"]
+        for row in rows
+        if "error" not in row and row["undisturbed_samples_per_s"] * period_ms < 990 * groups * BATCH_SIZE
+    ]
+    if not slow:
+        return ""
+    return (
+        f"the steps of {', '.join(slow)} took over 1% longer than {period_ms:g} ms without faults, so the "
+        "shares depend on the CPU load; use an idle machine or raise --period-ms"
+    )
 
 
 def _check(args: Namespace) -> None:
