@@ -18,7 +18,7 @@ import pytest
 
 from ftkit.cli.main import main
 from ftkit.lab.bench import goodput
-from ftkit.lab.bench.comparison.accounting import Commit, back_after_s, read_commits, useful
+from ftkit.lab.bench.comparison.accounting import Commit, Timeline, back_after_s, read_commits, useful
 from ftkit.lab.bench.comparison.job import Run
 from ftkit.lab.bench.comparison.plot import Curve, as_svg
 from ftkit.lab.bench.comparison.schedule import Kill, Schedule, draw
@@ -75,6 +75,13 @@ def test_steps_that_were_rolled_back_do_not_count():
 def test_steps_that_were_discarded_and_not_yet_repeated_do_not_count():
     kept = useful(train(0.0, 1, 10, 2) + train(5.0, 4, 2, 2))
     assert [(step.step, step.monotonic > 5) for step in kept] == [(n, n > 3) for n in range(1, 6)]
+
+
+def test_one_delay_without_a_fault_does_not_lower_the_undisturbed_rate():
+    """A lower undisturbed rate would raise the system's share."""
+    timeline = Timeline(useful(train(0.0, 1, 50, 3) + train(5.4, 51, 70, 3)), 3)
+    assert timeline.rate(1.0, 11.0) == pytest.approx(28.8)
+    assert timeline.usual_rate(1.0, 11.0) == pytest.approx(30.0)
 
 
 def test_a_victim_that_never_returns_is_reported():

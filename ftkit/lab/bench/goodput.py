@@ -105,7 +105,7 @@ def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]
     """Return the results of a run, the results of each kill, and the curve of the lost seconds."""
     timeline = Timeline(useful(run.commits), schedule.groups)
     since, until = run.schedule_since, run.schedule_since + schedule.seconds
-    undisturbed, disturbed = timeline.rate(run.undisturbed_since, since), timeline.rate(since, until)
+    undisturbed, disturbed = timeline.usual_rate(run.undisturbed_since, since), timeline.rate(since, until)
     kills: list[Row] = []
     for number, (planned, at) in enumerate(zip(schedule.kills, run.killed_at, strict=True)):
         start, end = since + number * schedule.every_s, since + (number + 1) * schedule.every_s

@@ -7,6 +7,7 @@ is the work of one replica in one step.
 from __future__ import annotations
 
 import itertools
+import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,6 +64,15 @@ class Timeline:
         """Return the useful batches per second between two times."""
         first, last = self.batches_until([since, until])
         return (last - first) / (until - since)
+
+    def usual_rate(self, since: float, until: float) -> float:
+        """Return the median rate over overlapping windows, each a fifth of the period between two times.
+
+        A mean would drop with each chance delay, which would make the losses to faults look smaller.
+        """
+        window_s = (until - since) / 5
+        starts = np.linspace(since, until - window_s, 41).tolist()
+        return statistics.median(self.rate(start, start + window_s) for start in starts)
 
     def lost_s(self, times: Sequence[float], undisturbed: float) -> list[float]:
         """Return by how many seconds the run has fallen behind at each time, counted from the first time.

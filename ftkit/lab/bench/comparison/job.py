@@ -20,6 +20,8 @@ from ftkit.lab.bench.figures import Progress, Row
 from ftkit.lab.job import PATIENCE_S, environment
 from ftkit.launcher.guardian import Guardian, kill, processes
 
+WARM_UP_S = 2.0
+"""The seconds between the end of the startup and the start of the measurement."""
 _PREPARE_S = 0.2
 """How many seconds before a kill the victim's processes are looked up."""
 
@@ -88,17 +90,20 @@ class Job:
     """The running replicas of one system."""
 
     def __init__(
-        self, replicas: Sequence[Host], coordinator: Host | None, journal: Path, warm_up_s: float
+        self, replicas: Sequence[Host], coordinator: Host | None, journal: Path, has_standby: bool
     ) -> None:
         self._replicas, self._coordinator, self._journal = replicas, coordinator, journal
-        self._warm_up_s = warm_up_s
+        self._has_standby = has_standby
 
     def measure(self, schedule: Schedule, failure: str, undisturbed_s: float, progress: Progress) -> Run:
         """Let the job train without faults for `undisturbed_s` seconds, and then apply the schedule."""
-        if not self._wait(lambda commit: commit.batches == schedule.groups):
-            raise FtkitError(f"no step with all replicas within {PATIENCE_S:g} s: {self._replicas[0].tail()}")
-        progress(f"training without faults for {self._warm_up_s + undisturbed_s:g} s")
-        undisturbed_since = time.monotonic() + self._warm_up_s
+        self._wait(
+            lambda: any(c.batches == schedule.groups for c in self._commits()), "a step of all replicas"
+        )
+        if self._has_standby:
+            self._wait(self._are_standbys_ready, "the standbys")
+        progress(f"training without faults for {WARM_UP_S + undisturbed_s:g} s")
+        undisturbed_since = time.monotonic() + WARM_UP_S
         since, killed_at = undisturbed_since + undisturbed_s, []
         for number, planned in enumerate(schedule.kills, 1):
             _sleep_until(since + planned.at_s - _PREPARE_S)
@@ -111,9 +116,8 @@ class Job:
                 self._replicas[planned.victim].process.send_signal(signal.SIGCONT)
         _sleep_until(since + schedule.seconds)
         # Only a later step shows how much of the last work was useful.
-        if not self._wait(lambda commit: commit.monotonic > since + schedule.seconds):
-            raise FtkitError(f"training has stopped for {PATIENCE_S:g} s: {self._replicas[0].tail()}")
-        commits = read_commits(self._journal)
+        self._wait(lambda: self._commits()[-1].monotonic > since + schedule.seconds, "training to continue")
+        commits = self._commits()
         return Run(
             commits=commits, undisturbed_since=undisturbed_since, schedule_since=since, killed_at=killed_at
         )
@@ -123,7 +127,7 @@ class Job:
         self._check()
         host = self._replicas[victim]
         pids = set(host.pids())
-        trainers = pids & {commit.pid for commit in read_commits(self._journal)}
+        trainers = pids & {commit.pid for commit in self._commits()}
         if not trainers:
             raise FtkitError(f"replica {victim} was not training when its kill was due; raise --kill-every")
         _sleep_until(at)
@@ -137,15 +141,21 @@ class Job:
             host.end()
         return now
 
-    def _wait(self, is_wanted: Callable[[Commit], bool]) -> bool:
-        """Wait for a step with some property, and return False if none is logged in time."""
+    def _commits(self) -> list[Commit]:
+        return read_commits(self._journal)
+
+    def _are_standbys_ready(self) -> bool:
+        """Return whether all standbys have finished their imports, after which each starts a keeper."""
+        keepers = set(processes("cmdline", "ftkit.keeper"))
+        return all(len(keepers.intersection(host.pids())) >= 2 for host in self._replicas)
+
+    def _wait(self, condition: Callable[[], bool], what: str) -> None:
         deadline = time.monotonic() + PATIENCE_S
-        while not any(map(is_wanted, read_commits(self._journal))):
+        while not condition():
             self._check()
             if time.monotonic() > deadline:
-                return False
+                raise FtkitError(f"waited {PATIENCE_S:g} s for {what}: {self._replicas[0].tail()}")
             time.sleep(0.2)
-        return True
 
     def _check(self) -> None:
         for host in filter(None, [self._coordinator, *self._replicas]):
@@ -171,7 +181,7 @@ def started(system: System, port: int, groups: int, workload: Row) -> Iterator[J
             coordinator = start("coordinator", system.coordinator)
         flags = [{**workload, "journal": journal, "replica": index} for index in range(groups)]
         replicas = [start(f"replica-{n}", system.replica(n, flags[n])) for n in range(groups)]
-        yield Job(replicas, coordinator, journal, system.warm_up_s)
+        yield Job(replicas, coordinator, journal, system.has_standby)
 
 
 def _sleep_until(at: float) -> None:

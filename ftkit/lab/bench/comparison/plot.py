@@ -10,14 +10,14 @@ from html import escape
 from ftkit.lab.bench.comparison.schedule import Schedule
 
 WIDTH, HEIGHT = 880, 340
-LEFT, RIGHT, TOP, FLOOR = 44, 620, 56, 306
+LEFT, RIGHT, TOP, FLOOR = 44, 600, 56, 306
 LABEL_HEIGHT = 36
 GREY = "#768390"
 COLOURS = {
     "ftkit": "#2b7de9",
     "ftkit-cold": "#1b9e8f",
     "torchft": "#d9730d",
-    "torchft-preloaded": "#b08800",
+    "torchft-preloaded": "#cf4d6f",
     "torchrun": "#a35ce0",
 }
 """The colour of each system. Like `GREY`, the colours are readable on both light and dark pages."""
@@ -33,10 +33,14 @@ class Curve:
     """The seconds lost so far, at evenly spaced times from the start to the end of the schedule."""
 
 
+def _tick(extent: float, most_ticks: int) -> int:
+    """Return a round distance between the ticks of an axis."""
+    return next(f * 10**e for e in itertools.count() for f in (1, 2, 5) if most_ticks * f * 10**e >= extent)
+
+
 def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
     """Return the chart, in which each line is labelled with its system's share of useful throughput."""
     most = max(1.0, *(max(curve.lost_s) for curve in curves))
-    tick = next(f * 10**e for e in itertools.count() for f in (1, 2, 5) if 5 * f * 10**e >= most)
 
     def x(seconds: float) -> float:
         return round(LEFT + (RIGHT - LEFT) * seconds / schedule.seconds, 1)
@@ -50,12 +54,11 @@ def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
         f'<text x="0" y="16" font-size="15" font-weight="600">Training time that a job of {schedule.groups} '
         f"replicas loses to a kill every {schedule.every_s:g} s (lower is better)</text>",
     ]
-    for value in range(0, int(most) + 1, tick):
+    for value in range(0, int(most) + 1, _tick(most, 6)):
         parts.append(f'<path d="M{LEFT} {y(value)}H{RIGHT}" stroke="{GREY}" stroke-opacity="0.25"/>')
         parts.append(f'<text x="{LEFT - 8}" y="{y(value) + 4:.1f}" text-anchor="end">{value} s</text>')
-    for part in range(4):
-        at = schedule.seconds * part / 3
-        parts.append(f'<text x="{x(at)}" y="{FLOOR + 24}" text-anchor="middle">{at:.0f} s</text>')
+    for at in range(0, int(schedule.seconds) + 1, _tick(schedule.seconds, 8)):
+        parts.append(f'<text x="{x(at)}" y="{FLOOR + 24}" text-anchor="middle">{at} s</text>')
     for kill in schedule.kills:
         parts.append(f'<path d="M{x(kill.at_s)} {TOP - 8}V{FLOOR}" stroke="{GREY}" stroke-dasharray="3 3"/>')
         if len(schedule.kills) <= 20:

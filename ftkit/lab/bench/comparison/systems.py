@@ -16,8 +16,6 @@ from ftkit.lab.bench.figures import Row, write_flags
 
 FTKIT = {"lease_ttl": 2, "gather_window": 0}
 """The settings of ftkit that differ from the defaults. Both have the lowest values that ftkit accepts."""
-STANDBY_IMPORTS_S = 3.0
-"""The time that is allowed for the imports of each standby, which start after the first step."""
 LIGHTHOUSE = {"min_replicas": 1, "heartbeat_timeout_ms": 100, "join_timeout_ms": 200, "quorum_tick_ms": 5}
 TORCHFT = {"heartbeat_interval_ms": 10, "gloo_timeout_s": 1, "use_async_quorum": True}
 AGENT = ("--max-restarts=1000000", "--monitor-interval=0.05", "--start-method=fork", "--run-path")
@@ -47,8 +45,7 @@ class System:
     """The command line of the coordinator, or None for etcd."""
     replica: Callable[[int, Row], Sequence[str]]
     """A function from a replica's index and the workload's flags to the command line of its supervisor."""
-    warm_up_s: float = 2.0
-    """The seconds of training before the measurement starts."""
+    has_standby: bool = False
 
 
 def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
@@ -68,7 +65,7 @@ def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
         settings={"launch": " ".join(flags)},
         coordinator=None,
         replica=replica,
-        warm_up_s=2.0 + STANDBY_IMPORTS_S * schedule.groups * standby,
+        has_standby=standby,
     )
 
 
