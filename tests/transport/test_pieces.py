@@ -11,6 +11,8 @@ import pytest
 import torch
 
 from transport import SourceError
+from transport.joiner import paced
+from transport.joiner.link import Link
 from transport.source import publication
 from transport.state import destination, staging
 from transport.state.manifest import checksum
@@ -172,6 +174,34 @@ def test_an_offer_is_copied_into_the_tensors_of_the_same_name_and_size(make_tran
     assert joiner.fetch_offer(source.address, into, **options) == (name, copied)
     assert joiner.fetch_offer(source.address, into, unless=name, **options) == (name, [])
     assert writes == [1]
+
+
+def test_an_offer_from_another_host_arrives_whole_in_short_requests(make_transport, monkeypatch):
+    """A long request would fill the link's queue, and the source's all-reduces would wait behind it."""
+    asked = []
+
+    class Recorded(Offered):
+        def read(self, low, high):
+            asked.append(high - low)
+            return super().read(low, high)
+
+    monkeypatch.setattr(Link, "is_local", False)
+    monkeypatch.setattr(paced, "next_burst", lambda nbytes, *_: nbytes + 1001)
+    source, joiner = make_transport(chunk_bytes=256 * KB), make_transport()
+    offered = {"a": noise(700 * KB), "b": noise(300 * KB + 1)}
+    source.offer({name: Recorded(tensor) for name, tensor in offered.items()})
+    into = {name: torch.zeros_like(tensor) for name, tensor in offered.items()}
+    joiner.fetch_offer(source.address, into, deadline_s=30)
+    assert all(torch.equal(into[name], offered[name]) for name in offered)
+    assert any(paced.MIN_BURST < nbytes < 2 * paced.MIN_BURST for nbytes in asked)
+
+
+@pytest.mark.parametrize(("rate", "round_trip_s"), [(125e6, 2e-4), (3e9, 1e-4), (125e6, 0.03)])
+def test_bursts_keep_most_of_the_bandwidth_and_a_short_queue(rate, round_trip_s):
+    nbytes = paced.MIN_BURST
+    for _ in range(12):
+        nbytes = paced.next_burst(nbytes, nbytes / rate, round_trip_s)
+    assert 2.9 * round_trip_s < nbytes / rate < max(0.004, 4 * round_trip_s)
 
 
 def test_a_silent_source_ends_the_copy_of_an_offer_before_the_deadline(make_transport, make_proxy):

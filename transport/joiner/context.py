@@ -115,6 +115,8 @@ class Settings:
     """Whether `stream` can write to device memory directly."""
     known: Known | None = None
     """An optional source of checksums for the destination's tensors, which saves hashing them."""
+    paced: bool = False
+    """Whether to download from other hosts on one connection and in short bursts; see `paced.py`."""
     report_chunks: bool = False
     """Whether to wake the calling thread after each chunk, so that it can report progress."""
     slow_s: float = 0.5

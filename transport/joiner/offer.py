@@ -6,6 +6,7 @@ The set of tensors that a peer serves in this way is called its offer. `source/o
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import torch
 
@@ -34,6 +35,7 @@ class OfferFetch(Fetch):
         before_write: Callable[[], None],
         unless: str,
     ) -> None:
+        settings = replace(settings, paced=True)  # the peer's gradients use the same link
         super().__init__([source], OFFER, None, settings, deadline_s=deadline_s, progress=progress)
         self._into, self._before_write, self._unless = into, before_write, unless
 

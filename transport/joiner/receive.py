@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import statistics
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from transport import wire
@@ -88,7 +89,7 @@ class Receiver:
                 chunk = at // ledger.chunk
                 views = destination.views(*ledger.bounds(chunk))
                 while views:
-                    n = link.read_into(views)
+                    n = self._read(link, views)
                     with context.changed:
                         source.received(n)
                     if views := wire.advance(views, n):
@@ -107,6 +108,9 @@ class Receiver:
                 source.busy_s += time.monotonic() - self._begun
                 if at < extent.end:
                     context.changed.notify_all()
+
+    def _read(self, link: Link, views: Sequence[memoryview]) -> int:
+        return link.read_into(views)
 
     def _ask(self, link: Link, start: int, end: int) -> None:
         manifest, ledger, _ = self.context.work

@@ -19,6 +19,7 @@ from transport.joiner.ask import SMALL_BODY, NotPublished, OtherLayout, ask, che
 from transport.joiner.context import FetchContext, Over, Source
 from transport.joiner.ledger import Extent
 from transport.joiner.link import Garbled, Link, Lost
+from transport.joiner.paced import PacedReceiver
 from transport.joiner.receive import Overdue, Receiver
 from transport.joiner.swarm import Peer
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
@@ -60,7 +61,7 @@ class Worker:
     def __init__(self, context: FetchContext, source: Source, *, first: bool) -> None:
         self.context = context
         self.source, self.first = source, first
-        self._receiver = Receiver(context, source)
+        self._receiver = (PacedReceiver if context.settings.paced else Receiver)(context, source)
         self._link: Link | None = None
 
     def run(self) -> None:
@@ -224,6 +225,8 @@ class Worker:
         if link.is_local:
             # More streams than cores would compete for the CPU caches.
             wanted = min(wanted, len(os.sched_getaffinity(0)))
+        elif context.settings.paced:
+            wanted = 1
         wanted = -(-wanted // num_sources)
         for _ in range(wanted - 1):
             self.context.start_thread(Worker(self.context, self.source, first=False).run)

@@ -1,0 +1,65 @@
+"""Download in short bursts, so that other traffic on the same link does not wait behind the download.
+
+An ordinary download keeps the queue of the slowest link full. Every message of an all-reduce would wait in
+that queue, so a copy in the background would slow down each training step. This receiver requests one burst
+at a time. The queue then never holds more than one burst.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from transport.joiner.context import FetchContext, Source
+from transport.joiner.link import Link
+from transport.joiner.receive import Receiver
+
+BURST_S: Final = 0.003
+"""The seconds that one burst should take on a link with a short round trip."""
+ROUND_TRIPS: Final = 3
+"""On a slower path, a burst takes this many round trips. The link is idle for one round trip after it."""
+MIN_BURST: Final = 64 << 10
+
+
+def next_burst(nbytes: int, took_s: float, round_trip_s: float) -> int:
+    """Return the size of the next burst, after `nbytes` bytes have taken `took_s` seconds to arrive.
+
+    The size changes by a factor of two at most, because a single measurement may be far off.
+    """
+    factor = max(BURST_S, ROUND_TRIPS * round_trip_s) / max(took_s, 1e-9)
+    return max(MIN_BURST, int(nbytes * min(2.0, max(0.5, factor))))
+
+
+class PacedReceiver(Receiver):
+    """A receiver that splits each request into bursts, unless the source is on the same host."""
+
+    def __init__(self, context: FetchContext, source: Source) -> None:
+        super().__init__(context, source)
+        self._burst = MIN_BURST
+        self._round_trip_s = 0.0
+        """The moving average of the time until the source begins a response.
+
+        It includes the source's wait for the GIL. A busy source therefore gets fewer and larger requests.
+        """
+        self._at = self._asked = self._end = 0
+        """The offsets up to which the bytes have arrived, have been requested, and are wanted."""
+        self._answered_at: float | None = None
+        """The time at which the current response began, or None if that response is not a whole burst."""
+
+    def _ask(self, link: Link, start: int, end: int) -> None:
+        self._at, self._end, begun = start, end, time.monotonic()
+        self._asked = end if link.is_local else min(end, start + self._burst)
+        super()._ask(link, start, self._asked)
+        now = time.monotonic()
+        self._round_trip_s += (now - begun - self._round_trip_s) / 8
+        self._answered_at = now if self._asked - start == self._burst else None
+
+    def _read(self, link: Link, views: Sequence[memoryview]) -> int:
+        if self._at == self._asked:
+            self._ask(link, self._at, self._end)
+        nbytes = link.read_into([views[0][: self._asked - self._at]])
+        self._at += nbytes
+        if self._at == self._asked and self._answered_at is not None:
+            self._burst = next_burst(self._burst, time.monotonic() - self._answered_at, self._round_trip_s)
+        return nbytes
