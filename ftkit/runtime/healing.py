@@ -396,7 +396,8 @@ class Healer:
                 joiners=healing if len(healing) > 1 else (),
             )
             try:
-                state = fetch(into, reuse=True)
+                with self._state.checksums.scanned_ahead():
+                    state = fetch(into, reuse=True)
             except StateMismatch as error:
                 logger.info("receiving into new tensors, which `load_state_dict` may take: %s", error)
                 state = fetch(None)

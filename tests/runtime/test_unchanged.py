@@ -114,6 +114,19 @@ def test_a_write_that_the_version_counter_misses_ends_the_use_of_the_checksums(k
 
 
 @watched
+def test_a_scan_ahead_hides_no_write_before_or_after_its_block(known):
+    early, late = torch.rand(SIZE), torch.rand(SIZE)
+    known.learn([Region.of(early), Region.of(late)])
+    early.data[SIZE // 2] += 1
+    with known.scanned_ahead():
+        assert known.total(early) is None
+    assert known.total(late) is not None
+    with known.scanned_ahead():
+        pass
+    late.data[SIZE // 2] += 1
+    assert known.total(late) is None
+
+
 def test_a_write_while_the_tensor_is_hashed_is_noticed(known):
     tensor, calls = torch.randn(SIZE), []
 

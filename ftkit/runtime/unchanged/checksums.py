@@ -14,8 +14,8 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -65,6 +65,8 @@ class Checksums:
     def __init__(self, piece_bytes: int = DEFAULT_CHUNK) -> None:
         self._piece_bytes = piece_bytes
         self._entries: dict[tuple[torch.device, int, int], _Entry] = {}
+        self._scanned: dict[tuple[torch.device, int, int], _Entry | None] = {}
+        """The entries that `scanned_ahead` has found valid, until their first lookup."""
         self._closed = threading.Event()
         self.has_served_digest = False
         """Whether the check for diverged replicas has used a cached sum since `reread` last started.
@@ -118,10 +120,25 @@ class Checksums:
 
     def _unwritten(self, key: tuple[torch.device, int, int]) -> _Entry | None:
         entry = self._entries.get(key)
-        if entry is None or not entry.region.exists or self._watch.is_written(*inner_pages(*key[1:])):
+        if entry is None or not entry.region.exists:
+            return None
+        if self._scanned.pop(key, None) is not entry and self._watch.is_written(*inner_pages(*key[1:])):
             return None
         # `learn` removes an entry before it makes the kernel forget the writes, perhaps during this scan.
         return entry if self._entries.get(key) is entry else None
+
+    @contextmanager
+    def scanned_ahead(self) -> Iterator[None]:
+        """Ask the kernel about all tensors now, so that the first lookup of each inside the block is fast.
+
+        A joiner does this while it waits for its source. The caller must not write to a tensor inside the
+        block before it has looked up that tensor's checksums (I14).
+        """
+        self._scanned = {key: self._unwritten(key) for key in list(self._entries)}
+        try:
+            yield
+        finally:
+            self._scanned = {}
 
     def has(self, region: Region) -> bool:
         """Return whether checksums were computed for a region, even if they are out of date."""
