@@ -531,7 +531,7 @@ class Member:
         self._emit("watch_tickets", ev.WatchTickets(mine), once=True)
         if not mine:
             self.seen.forget_tickets()
-            self._explain("waiting for the next quorum" + (f", which {order[0]} forms" if order else ""))
+            self._explain(self._why_waiting(order))
             return
         if "tickets" not in self.seen.listed or self.silent:  # I3: a stale view must not evict a member
             return
@@ -547,6 +547,13 @@ class Member:
         self._explain(answer.reason)
         if answer.until is not None:
             self._sleep_until(answer.until)
+
+    def _why_waiting(self, order: tuple[str, ...]) -> str:
+        """Return the reason why this member, which does not propose, is not in a quorum."""
+        quorum, limit = self.seen.quorum, self.policy.max_replicas
+        if quorum is not None and 0 < limit <= len(quorum.seats) and not self.seen.seat(self.replica_id):
+            return f"waiting as a spare, because the quorum already has max_replicas={limit} members"
+        return "waiting for the next quorum" + (f", which {order[0]} forms" if order else "")
 
     def _explain(self, reason: str) -> None:
         """Report to the ranks why no quorum has formed yet, if they are waiting for one."""

@@ -85,6 +85,14 @@ def test_a_replica_that_waits_to_join_aborts_nothing_when_it_fails() -> None:
     assert depart.abort is None
 
 
+def test_a_spare_is_told_why_it_waits() -> None:
+    talk = Talk("c", current=RUNNING)
+    talk.machine.policy = Policy(max_replicas=2)
+    for other in "ab":
+        talk.change("members", other, record(other))
+    assert "as a spare" in only(talk.hear(ev.Want(version=FRESH)), ev.Waiting).reason
+
+
 def test_a_leaving_member_is_offered_the_quorum_that_excludes_it() -> None:
     talk = at_work("b")
     leaving = only(talk.hear(ev.Leaving()), ev.Hold).ticket
