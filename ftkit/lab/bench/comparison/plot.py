@@ -35,7 +35,8 @@ class Curve:
 
 def _tick(extent: float, most_ticks: int) -> int:
     """Return a round distance between the ticks of an axis."""
-    return next(f * 10**e for e in itertools.count() for f in (1, 2, 5) if most_ticks * f * 10**e >= extent)
+    ticks = (digit * int(10**zeros) for zeros in itertools.count() for digit in (1, 2, 5))
+    return next(tick for tick in ticks if most_ticks * tick >= extent)
 
 
 def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
