@@ -16,6 +16,7 @@ import logging
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any, ClassVar, NamedTuple
 
@@ -28,9 +29,8 @@ from ftkit.compat.groups import DeprecatedGroupNames
 from ftkit.errors import Aborted, ConfigError, GroupError
 from ftkit.groups import sockets
 from ftkit.groups.rendezvous import Attempt
-from ftkit.groups.session import Session
+from ftkit.groups.session import Session, free_sessions
 from ftkit.groups.store import split_address
-from ftkit.groups.threads import TorchThread
 from ftkit.groups.work import FailedWork
 
 logger = logging.getLogger(__name__)
@@ -94,6 +94,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         `configure` runs this method on a background thread, so that it can stop waiting at any time.
         """
 
+    def _build_ahead(self, attempt: Attempt) -> Session:
+        """Do the work of `_build` for `prepare`, while the current torch process group is still in use."""
+        return self._build(attempt)
+
     def configure(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> None:
         """Connect `size` ranks into a new group, which replaces the previous one.
 
@@ -119,7 +123,8 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                     raise GroupError("the process group is closed")
                 self._attempt = attempt
             try:
-                self._await(attempt)
+                attempt.thread.start()
+                attempt.result()
             finally:
                 if not attempt.settled.is_set():
                     attempt.give_up("the wait for the rendezvous was interrupted")
@@ -129,33 +134,34 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                     if session is not None and attempt.given_up is None:
                         self._session, session = session, None
                 if session is not None:
-                    _free([session])
+                    free_sessions([session])
                     del session
             if attempt.given_up is not None:
                 raise Aborted(attempt.given_up)
 
-    def _await(self, attempt: Attempt) -> None:
+    def prepare(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> Attempt:
+        """Start to connect the ranks of a later group in the background, and keep the current group usable.
+
+        The arguments are those of `configure`. The caller must pass the result to `adopt` or discard it.
+        """
+        attempt = Attempt(self._build_ahead, store, prefix, rank, size, timeout_s, [])
         attempt.thread.start()
-        if not attempt.wait() and attempt.given_up is None:
-            why = (
-                f"rendezvous {attempt.prefix!r} of rank {attempt.rank} of {attempt.size} failed within"
-                f" {attempt.timeout_s:g} s: {attempt.phase}"
-            )
-            attempt.give_up(why)
-            raise GroupError(why)
-        if attempt.given_up is not None:
-            raise Aborted(attempt.given_up)
-        error = attempt.error
-        try:
-            if isinstance(error, RuntimeError):
-                raise GroupError(
-                    f"rendezvous {attempt.prefix!r} of rank {attempt.rank} of {attempt.size} failed:"
-                    f" {attempt.phase} ({error})"
-                ) from error
-            if error is not None:
-                raise error
-        finally:
-            del error  # Avoid a reference cycle through this frame.
+        return attempt
+
+    def adopt(self, attempt: Attempt) -> None:
+        """Replace the current group with the group that a successful `prepare` has connected.
+
+        The previous group is freed in the background. Raise Aborted if `attempt` was discarded.
+        """
+        with self._configuring:
+            self._end_session("the process group is being reconfigured", gently=True)
+            with self._lock:
+                leftovers, self._leftovers = self._leftovers, []
+                self._session = None if self._closed else attempt.take()
+                is_adopted = self._session is not None
+            free_sessions(leftovers)
+        if not is_adopted:
+            raise Aborted(attempt.given_up or "the process group is closed")
 
     def abort(self, why: str = "") -> None:
         """Make all pending collectives and a running `configure` fail immediately.
@@ -194,6 +200,13 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                 self._session = None
                 self._leftovers.append(session)
 
+    def script_waits(self) -> AbstractContextManager[None]:
+        """Return a context in which the script launches nothing on its own NCCL communicators.
+
+        After the first call, an NCCL group delays its aborts until the script is inside such a context.
+        """
+        return nullcontext()
+
     def wait_for_device(self) -> None:
         """Wait until the group's device has finished all work that this process has launched on it."""
         return  # Collectives on host tensors use no device.
@@ -206,7 +219,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         with self._lock:
             leftovers, self._leftovers = self._leftovers, []
         # An abandoned operation blocks the freeing until its timeout, so do not wait for it here.
-        freeing = _free(leftovers)
+        freeing = free_sessions(leftovers)
         freeing.join(1.0)
 
     def __enter__(self) -> ProcessGroup:
@@ -369,15 +382,3 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
 def _many(tensors: Tensors) -> list[torch.Tensor]:
     return [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
-
-
-def _free(sessions: list[Session]) -> threading.Thread:
-    def free() -> None:
-        while sessions:
-            session = sessions.pop()
-            session.sever()
-            session.free()
-
-    thread = TorchThread(free, "ftkit-free-groups")
-    thread.start()
-    return thread

@@ -22,6 +22,7 @@ import torch
 from torch.distributed import Work
 
 from ftkit.groups import libnccl, torch_nccl
+from ftkit.groups.exclusion import Exclusion
 from ftkit.groups.threads import TorchThread, process_ends
 
 logger = logging.getLogger(__name__)
@@ -39,10 +40,13 @@ _ABORTED = "the NCCL communicator was aborted"
 
 
 class Communicator:
-    """One torch NCCL process group, whose first collective has been launched or has failed."""
+    """One torch NCCL process group, whose initialization has ended or has failed."""
 
-    def __init__(self, backend: Any, device: torch.device) -> None:
+    def __init__(self, backend: Any, device: torch.device, exclusion: Exclusion) -> None:
         self.backend = backend
+        self._exclusion = exclusion
+        self.running: set[object] = set()
+        """A token for each operation that is being launched, or is not known to have succeeded."""
         self.handle: int | None = None
         """NCCL's own handle. Without it, launches cannot be interrupted, and network errors may go unseen."""
         self._gpu = device.index if device.type == "cuda" else -1
@@ -55,12 +59,15 @@ class Communicator:
 
     def launch(self, start: Callable[[Any], Work]) -> Work:
         """Call `start` with torch's process group. Raise RuntimeError if the launch fails or is aborted."""
-        with self._calling:
+        token = object()
+        with self._exclusion.launch(self), self._calling:
+            self.running.add(token)  # An abort either sees the token or is seen by the next line.
             if self.abort_begun:
+                self.running.remove(token)
                 raise RuntimeError(_ABORTED)
             self.launching_since = time.monotonic()
             try:
-                return NcclWork(start(self.backend), self)
+                return NcclWork(start(self.backend), self, token)
             finally:
                 self.launching_since = None
 
@@ -96,14 +103,20 @@ class Communicator:
     def begin_abort(self) -> None:
         """Start the abort, unless it has already been started.
 
-        NCCL's abort may take seconds or hang, so it runs on a separate thread.
+        NCCL's abort may take seconds or hang, so it runs on a separate thread. That thread first waits until
+        no other communicator of the GPU is being called; see `Exclusion`.
         """
         with self._beginning:
             if self.abort_begun:
                 return
             self.abort_begun = True
-        TorchThread(self._abort, "ftkit-nccl-abort").start()
-        threading.Thread(target=self._end_process, name="ftkit-nccl-last-resort", daemon=True).start()
+            self._exclusion.request_abort(self)
+        TorchThread(self._abort_in_turn, "ftkit-nccl-abort").start()
+
+    def _abort_in_turn(self) -> None:
+        with self._exclusion.abort(self, is_idle=lambda: not self.running):
+            threading.Thread(target=self._end_process, name="ftkit-nccl-last-resort", daemon=True).start()
+            self._abort()
 
     def _end_process(self) -> None:
         """Exit the process if the abort hangs, so that the launcher can restart this replica."""
@@ -146,8 +159,9 @@ class Communicator:
 class NcclWork(Work):
     """torch's Work for an NCCL operation, with queries that any thread may make at any moment."""
 
-    def __init__(self, inner: Work, communicator: Communicator) -> None:
+    def __init__(self, inner: Work, communicator: Communicator, token: object) -> None:
         super().__init__()
+        self._token = token
         self._inner = inner
         self._communicator = communicator
         self._backend = communicator.backend  # torch's work points to the backend but does not keep it alive.
@@ -159,6 +173,7 @@ class NcclWork(Work):
         try:
             if not self._has_ended and self._communicator.has_succeeded(self._inner):
                 self._has_ended = True
+                self._communicator.running.discard(self._token)
         except RuntimeError as error:
             self._error, self._has_ended = str(error), True
         return self._has_ended

@@ -15,7 +15,7 @@ import logging
 import socket
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from typing import Any, cast
 
@@ -28,6 +28,7 @@ from ftkit.errors import ConfigError, GroupError
 from ftkit.groups import torch_nccl
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.communicator import Communicator
+from ftkit.groups.exclusion import Exclusion
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session
 from ftkit.groups.store import join_address, split_address
@@ -85,18 +86,15 @@ class _NcclSession(Session):
                     return
 
     def sever(self) -> bool:
-        self._communicator.begin_abort()
-        return self._communicator.abort_over.wait(0.01)
+        communicator = self._communicator
+        if not communicator.abort_begun:
+            all(work.is_completed() for work in tuple(self.pending))  # This updates `running`.
+            communicator.begin_abort()
+        # An idle communicator writes to no tensor, so the caller need not wait for its abort.
+        return not communicator.running or communicator.abort_over.wait(0.01)
 
     def at_rest(self) -> bool:
         return False  # A kernel that is still on the device may write.
-
-    def is_quiet(self, timeout_s: float) -> bool:
-        """Wait until the collectives of an aborted communicator have stopped running on the GPU.
-
-        Return False on timeout. A new communicator is created only after this has succeeded.
-        """
-        return not self._communicator.abort_begun or self._communicator.abort_over.wait(timeout_s)
 
     def free(self) -> None:
         self.sever()
@@ -153,7 +151,7 @@ class ProcessGroupNCCL(ProcessGroup):
         self._device = torch.device("cuda" if device is None else device)
         if self._device == torch.device("cuda"):
             self._device = torch.device("cuda", torch.cuda.current_device())
-        self._last: _NcclSession | None = None
+        self._exclusion = Exclusion()
         self._init_s = max(self.timeout_s, _INIT_S)
         torch_nccl.prepare(self._init_s)
         why = torch_nccl.why_no_handle()
@@ -165,9 +163,17 @@ class ProcessGroupNCCL(ProcessGroup):
         """Return the GPU on which this group's collectives run."""
         return self._device
 
-    def _build(self, attempt: Attempt) -> Session:
+    def _build_ahead(self, attempt: Attempt) -> Session:
+        return self._build(attempt, is_ahead=True)
+
+    def _build(self, attempt: Attempt, *, is_ahead: bool = False) -> Session:
+        """Create the communicator, and test it with an all-reduce.
+
+        With `is_ahead`, the current communicator is still in use. The test is then left out, because the
+        ranks would launch the kernels of the two communicators in different orders.
+        """
         torch.cuda.set_device(self._device)  # A new thread would otherwise use device 0.
-        if self._last is not None and not self._last.is_quiet(attempt.left_s()):
+        if not self._exclusion.wait_for_aborts(attempt.left_s()):
             raise GroupError("a collective of an earlier quorum is still on the device; restart this process")
         if attempt.size > 1:
             attempt.meet()
@@ -175,25 +181,28 @@ class ProcessGroupNCCL(ProcessGroup):
         attempt.phase = _INITIALIZING.format(size=attempt.size)
         store = self._share_store(attempt) if attempt.size > 1 else HashStore()
         backend = torch_nccl.make_backend(store, attempt.rank, attempt.size, self._device, attempt.left_s())
-        communicator = Communicator(backend, self._device)
+        communicator = Communicator(backend, self._device, self._exclusion)
         try:
+            if is_ahead:
+                self._exclusion.reserve_for_init()
             attempt.check()
             # The initialization cannot be aborted. If a member dies meanwhile, this thread blocks until torch
             # times out, and the next quorum forms in parallel.
-            torch_nccl.begin_init(backend, self._device)
-            zero = [torch.zeros(1, device=self._device)]
-            first = communicator.launch(lambda _: backend.allreduce(zero, dist.AllreduceOptions()))
+            torch_nccl.initialize(backend, self._device)
             communicator.handle = torch_nccl.formed(backend)
             attempt.cut_parts = communicator.begin_abort
             session = _NcclSession(communicator, store, attempt, self.timeout_s)
-            session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
             attempt.check()
+            if not is_ahead:
+                zero = [torch.zeros(1, device=self._device)]
+                first = communicator.launch(lambda _: backend.allreduce(zero, dist.AllreduceOptions()))
+                session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
+                attempt.check()
         except BaseException as error:
             communicator.begin_abort()
             if "invalid usage" in str(error):
                 raise GroupError(_REFUSED) from error
             raise
-        self._last = session
         return session
 
     def _launch(self, start: Callable[[Any], Work], *, tracked: bool = True) -> Work:
@@ -205,6 +214,15 @@ class ProcessGroupNCCL(ProcessGroup):
         with self._lock:
             session = self._usable()
         return session if isinstance(session, FailedWork) else session.launch(start, tracked=tracked)
+
+    def script_waits(self) -> AbstractContextManager[None]:
+        """Return a context in which the script launches nothing on its own NCCL communicators."""
+        return self._exclusion.script_waits()
+
+    def close(self) -> None:
+        """Abort the group, free its resources and refuse any later `configure`. This is idempotent."""
+        with self.script_waits():
+            super().close()
 
     def wait_for_device(self) -> None:
         """Wait until the GPU has finished all work that this process has launched on it."""

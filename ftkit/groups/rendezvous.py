@@ -12,10 +12,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from ftkit.errors import GroupError
+from ftkit.errors import Aborted, GroupError
 from ftkit.groups import sockets
 from ftkit.groups.link import StoreLink
-from ftkit.groups.session import Session
+from ftkit.groups.session import Session, free_sessions
 from ftkit.groups.sockets import leak
 from ftkit.groups.threads import TorchThread
 
@@ -141,6 +141,39 @@ class Attempt:
             if time.monotonic() >= self.deadline:
                 return False
         return True
+
+    def result(self) -> None:
+        """Wait until the attempt has succeeded.
+
+        Raise Aborted if it was aborted, and GroupError if it has failed or its deadline has passed.
+        """
+        what = f"rendezvous {self.prefix!r} of rank {self.rank} of {self.size} failed"
+        if not self.wait() and self.given_up is None:
+            why = f"{what} within {self.timeout_s:g} s: {self.phase}"
+            self.give_up(why)
+            raise GroupError(why)
+        if self.given_up is not None:
+            raise Aborted(self.given_up)
+        error = self.error
+        try:
+            if isinstance(error, RuntimeError):
+                raise GroupError(f"{what}: {self.phase} ({error})") from error
+            if error is not None:
+                raise error
+        finally:
+            del error  # Avoid a reference cycle through this frame.
+
+    def discard(self, why: str) -> None:
+        """Abort the attempt and free its process group, unless that was taken. This is thread safe."""
+        with self._lock:
+            if self._is_taken:
+                return
+            self.given_up = self.given_up or why
+            session, self._session, self._is_taken, self.error = self._session, None, True, None
+        if session is None:
+            self.give_up(why)
+        else:
+            free_sessions([session])
 
     def meet(self) -> None:
         """Connect to the store and wait until all peers have joined."""

@@ -19,6 +19,7 @@ from torch.distributed import Work
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups import sockets
 from ftkit.groups.sockets import leak
+from ftkit.groups.threads import TorchThread
 from ftkit.groups.work import FailedWork, GroupWork, PeerWork
 
 
@@ -202,3 +203,17 @@ class Session(ABC):
         callbacks, self._on_release = self._on_release, {}
         for callback in callbacks.values():
             callback()
+
+
+def free_sessions(sessions: list[Session]) -> threading.Thread:
+    """Shut down and free the sessions on a new thread, and return that thread."""
+
+    def free() -> None:
+        while sessions:
+            session = sessions.pop()
+            session.sever()
+            session.free()
+
+    thread = TorchThread(free, "ftkit-free-groups")
+    thread.start()
+    return thread

@@ -140,7 +140,7 @@ def prepare(init_s: float) -> None:
 def make_backend(store: Any, rank: int, size: int, device: torch.device, within_s: float) -> Any:
     """Create a torch NCCL process group that does not end the process when a collective fails.
 
-    The ranks are not connected yet; see `begin_init`.
+    The ranks are not connected yet; see `initialize`.
     """
     newer = _newer_class()
     nccl: Any = newer or dist.ProcessGroupNCCL
@@ -156,14 +156,15 @@ def make_backend(store: Any, rank: int, size: int, device: torch.device, within_
         return nccl(store, rank, size, options, device)  # torch would guess the device from the rank.
 
 
-def begin_init(backend: Any, device: torch.device) -> None:
-    """Initialize the older class's communicator. The newer class does that in its first collective.
+def initialize(backend: Any, device: torch.device) -> None:
+    """Initialize the communicator without launching a kernel. The call blocks, but releases the GIL.
 
     Without this call, the older class would initialize another communicator for each pair of ranks that uses
     `send` and `recv`. Such an initialization could not be aborted.
     """
-    if _newer_class() is None:
-        backend.eager_connect_single_device(device)
+    if _newer_class() is not None:
+        backend.options.lazy_init = False  # The constructor would have blocked while it held `_making`.
+    backend.eager_connect_single_device(device)
 
 
 def why_no_handle() -> str | None:

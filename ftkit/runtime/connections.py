@@ -8,7 +8,8 @@ need it to act together, whatever happens to the quorum.
 
 NCCL may deadlock if a communicator is created while the script's own communicators are in use on the same
 GPU. In a replica group with several ranks, an NCCL group is therefore created only when the caller needs it,
-while that caller waits and the GPU is idle (H8).
+while that caller waits and the GPU is idle (H8). If every replica group has one rank, the script has no such
+communicators. The NCCL group of a planned quorum is then prepared while the current quorum is still training.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 import msgspec
 import torch
@@ -33,6 +35,7 @@ from ftkit.groups.base import ProcessGroup
 from ftkit.groups.direct import DirectWork, is_small
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.recut import Part, RecutWork, Shares
+from ftkit.groups.rendezvous import Attempt
 from ftkit.runtime.digest import WRAP
 from ftkit.telemetry.logs import plain
 from transport.state.boxes import Box
@@ -41,6 +44,13 @@ from transport.threadpool import Task, ThreadPool
 _FORMS_S = 1.0
 """How many seconds `abort` waits for a process group whose rendezvous is still running."""
 
+_PREPARATIONS = 2
+"""After how many failed preparations in a row the next NCCL group is created in the usual way.
+
+For example, the GPU may lack the memory for two communicators.
+"""
+
+_ANY_TIME = nullcontext()
 _SOURCE = re.compile(r"\[/[^\]]*\.(cc|cpp|h):\d+\] ")
 LAST_WORK_S = 5.0
 """The maximum number of seconds to wait for aborted work to finish. It normally takes milliseconds."""
@@ -80,6 +90,9 @@ class Connections:
 
         They are opened in the background while training continues. They will carry the commit votes.
         """
+        self._prepared: dict[int, Attempt] = {}
+        """The NCCL groups that are being prepared, or are ready, for upcoming quorums, by quorum id."""
+        self._failed_preparations = 0
         self._newest_met = 0
         """The id of the newest quorum for which connecting in advance has succeeded."""
         self._previous: BallotBox | None = None
@@ -162,10 +175,10 @@ class Connections:
         if ahead is None:
             self._configure(self.votes, quorum, records)
             if quorum.after:
-                self.votes.highest([0])  # match the barrier in `meet_ahead`
+                self._prepare(self.votes, quorum, records)  # as the members do in `meet_ahead`
         elif self._newest_met < quorum.id:
             raise GroupError("the members of the quorum did not all connect")
-        self.drop_ahead("another quorum was entered")
+        self.drop_ahead("another quorum was entered", keep=quorum.id)
         self._note_shares(self._place(quorum, records)[0])
         self._check()
 
@@ -217,14 +230,49 @@ class Connections:
     def meet_ahead(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
         """Connect to the members of the next quorum while the current quorum is still training.
 
-        Raises GroupError if a member is missing.
+        Raises GroupError if a member is missing, or if the NCCL group could not be prepared.
         """
         votes = self._box(self._settings.collective_timeout)
         with self._lock:
             self._ahead[quorum.id] = votes
         self._configure(votes, quorum, records)
-        votes.highest([0])  # a barrier
+        self._prepare(votes, quorum, records)
         self._newest_met = max(self._newest_met, quorum.id)
+
+    @property
+    def prepares(self) -> bool:
+        """Whether this rank can create the next NCCL group while it trains with the current one."""
+        is_nccl = not self.data.takes_host_tensors
+        return is_nccl and not self.shares_device and self._failed_preparations < _PREPARATIONS
+
+    def _prepare(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
+        """Wait for all members of a planned quorum, and then create its NCCL group if all of them can."""
+        # Earlier releases send 0 in this barrier, and do not prepare.
+        (refused,) = votes.highest([-1 if self.prepares else 0])
+        plane, store, name = self._place(quorum, records)
+        if refused == 0 or plane.size == 1:  # a single member never waits for its process group
+            return
+        self._wait_formed()
+        limit = self._settings.rendezvous_timeout
+        with self._lock:  # an abort either happens before this block or discards the attempt
+            if not votes.configured:
+                raise Aborted(f"quorum {quorum.id} was aborted")
+            attempt = self.data.prepare(store, f"{name}/data", plane.rank, plane.size, timeout_s=limit)
+            self._prepared[quorum.id] = attempt
+        try:
+            attempt.result()
+        except GroupError as error:
+            self._failed_preparations += not isinstance(error, Aborted)
+            votes.abort(first_line(error))  # a joining replica must not wait for this member
+            self._discard(quorum.id, first_line(error))
+            raise
+
+    def _discard(self, quorum_id: int, why: str) -> None:
+        """Abort and free the NCCL group that was prepared for a quorum, if there is one."""
+        with self._lock:
+            attempt = self._prepared.pop(quorum_id, None)
+        if attempt is not None:
+            attempt.discard(why)
 
     def beside(self, work: Callable[[], None]) -> None:
         """Run `work`, the rendezvous for an upcoming quorum, on a background thread.
@@ -249,14 +297,22 @@ class Connections:
         votes = self._ahead.get(quorum_id)
         if votes is not None:
             votes.abort(why)
+        self._discard(quorum_id, why)
 
-    def drop_ahead(self, why: str) -> None:
-        """Abort and close the channels of all upcoming quorums."""
+    def drop_ahead(self, why: str, *, keep: int = 0) -> None:
+        """Abort and close the connections of all upcoming quorums, except the NCCL group of quorum `keep`."""
         with self._lock:
             dropped, self._ahead = self._ahead, {}
         for votes in dropped.values():
             votes.abort(why)
             votes.close()
+        self._discard_all(why, keep=keep)
+
+    def _discard_all(self, why: str, *, keep: int = 0) -> None:
+        with self._lock:
+            numbers = self._prepared.keys() - {keep}
+        for quorum_id in numbers:
+            self._discard(quorum_id, why)
 
     def close_previous(self) -> None:
         """Close the connection that carried the commit votes before the set of replicas changed.
@@ -270,7 +326,8 @@ class Connections:
     def form(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
         """Form the process group for gradients in the background. The first all-reduce waits for it.
 
-        If `shares_device` is True, the group is not formed until `formed` is called.
+        A group that was prepared is used at once. If `shares_device` is True, the group is not formed until
+        `formed` is called.
         """
         plane, store, name = self._place(quorum, records)
         limit = self._settings.rendezvous_timeout
@@ -284,19 +341,39 @@ class Connections:
                 self._form_error = error
 
         self._wait_formed()
-        self._form_error = None
+        self._form_error, self._failed_preparations = None, 0
+        if self._adopt(quorum.id):
+            return
         if not self.shares_device:
             self._forming = self.pool.start(work, "ftkit-form")
             return
         self._postponed = work
         if self.data.configured:  # after a planned change, which happens between two steps
-            self.data.wait_for_device()
-            self.data.abort("another quorum was entered")
+            with self.script_waits():
+                self.data.wait_for_device()
+                self.data.abort("another quorum was entered")
+
+    def _adopt(self, quorum_id: int) -> bool:
+        """Switch to the NCCL group that was prepared for a quorum. Return False if there is none."""
+        attempt = self._prepared.get(quorum_id)
+        if attempt is None:
+            return False
+        try:
+            self.data.adopt(attempt)
+        except GroupError as error:  # re-raised by the first all-reduce
+            self._form_error = error
+        with self._lock:
+            self._prepared.pop(quorum_id, None)
+        return True
 
     @property
     def shares_device(self) -> bool:
         """Whether the gradients use NCCL on a GPU on which the script may run NCCL collectives too."""
         return not self.data.takes_host_tensors and self._settings.group_world_size > 1
+
+    def script_waits(self) -> AbstractContextManager[None]:
+        """Return a context for the script's thread, in which NCCL groups may be aborted safely (H8)."""
+        return self.data.script_waits() if self.shares_device else _ANY_TIME
 
     @property
     def is_postponed(self) -> bool:
@@ -337,10 +414,12 @@ class Connections:
         replica group must have launched the same collectives of the script by then (H8).
         """
         if self._postponed is not None:
-            self.data.wait_for_device()
-            with self._lock:  # an abort either happens before this block or aborts the new group
-                self._check()
-                self._forming, self._postponed = self.pool.start(self._postponed, "ftkit-form"), None
+            with self.script_waits():
+                self.data.wait_for_device()
+                with self._lock:  # an abort either happens before this block or aborts the new group
+                    self._check()
+                    self._forming, self._postponed = self.pool.start(self._postponed, "ftkit-form"), None
+                return self.formed()
         self.forming_since = None if self.data.takes_host_tensors else time.monotonic()
         try:
             self._wait_formed()
@@ -374,6 +453,7 @@ class Connections:
         with self._lock:
             self._aborted = self._aborted or why
         self.votes.abort(why)
+        self._discard_all(why)  # this comes first, so that `form` cannot adopt a group after the abort
         forming, until = self._forming, time.monotonic() + _FORMS_S
         self.data.abort(why)
         while forming is not None and not forming.wait(0.005) and time.monotonic() < until:

@@ -62,6 +62,12 @@ After that, they abandon the step. The time is enough after an etcd lease has ex
 training much. The limit does not apply between steps.
 """
 
+PREPARE_S = 10.0
+"""How many more seconds a leaving replica keeps training while the others prepare their next NCCL group.
+
+The limit leaves time to exit within the 30 s that schedulers usually allow after SIGTERM.
+"""
+
 JUST_NOW_S = 0.3
 """The time window, in seconds, for blaming a failure on slow replicas.
 
@@ -336,8 +342,10 @@ class Quorums:
         says whether this rank could redo the step's all-reduces with a new set of replicas.
         """
         now, rank = time.monotonic(), self.rank
+        # The status uses the time only to decide whether a leaving replica has waited long enough.
+        leaving_clock = now - PREPARE_S if self._peers_prepare else now
         try:
-            words = self.connections.agree(rank.group_status(now, can_salvage=can_salvage))
+            words = self.connections.agree(rank.group_status(leaving_clock, can_salvage=can_salvage))
         except GroupError as error:
             self.end_with_group(error)
         with self._lock:
@@ -351,6 +359,13 @@ class Quorums:
             limit = self.settings.max_retries
             raise StepFailed(f"{self.settings.replica_id}: {rank.gave_up} (max_retries={limit})")
         return bool(words[0])
+
+    @property
+    def _peers_prepare(self) -> bool:
+        """Whether the other members may be creating the NCCL group of a quorum without this replica."""
+        following = self.rank.following
+        is_excluded = following is not None and following.seat(self.rank.replica_id) is None
+        return is_excluded and self.connections.prepares
 
     def end_with_group(self, error: GroupError) -> None:
         """Stop this rank because another rank of its group has exited.

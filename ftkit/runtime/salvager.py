@@ -60,7 +60,8 @@ class Salvager:
         failed.
         """
         if self.busy:
-            self._news.join()
+            with self._quorums.connections.script_waits():
+                self._news.join()
 
     def close(self) -> None:
         """Stop the thread."""

@@ -291,9 +291,10 @@ class TrainingStep:
         last gradient bucket, or with an all-reduce that is not a bucket. The script may wait for those two
         kinds, so all ranks of all groups reach them in the same order (H1, H8).
         """
-        self.collectives.reduce(call)
-        if not (call.handed_out if call.last else call.held or call.started):
-            self._start_held_back()
+        with self._connections.script_waits():
+            self.collectives.reduce(call)
+            if not (call.handed_out if call.last else call.held or call.started):
+                self._start_held_back()
         return call
 
     @property
@@ -462,7 +463,8 @@ class TrainingStep:
         self._progress.mark(StepPhase.VOTING)
         waiting = self._timer.begin_wait()
         try:
-            self._end_reductions()
+            with self._connections.script_waits():
+                self._end_reductions()
             if self._checkpoints is not None:
                 self._checkpoints.before_vote()
             self.started = False

@@ -186,7 +186,7 @@ def test_a_communicator_that_does_not_form_is_abandoned(pair: Pair, monkeypatch:
     forming, gives_up, aborted = threading.Event(), threading.Event(), threading.Event()
 
     class Forming(nccl_stand_in.ProcessGroupNCCL):
-        def allreduce(self, *_: object) -> None:
+        def eager_connect_single_device(self, device: torch.device) -> None:
             forming.set()
             gives_up.wait(20)
             raise dist.DistBackendError("NCCL timeout")
@@ -288,7 +288,7 @@ def test_no_thread_queries_torch_during_a_launch(pair: Pair, monkeypatch: pytest
 
 _HANGING = """
 import logging, threading, torch
-from ftkit.groups import communicator
+from ftkit.groups import communicator, exclusion
 
 class Stuck:
     def abort(self):
@@ -296,7 +296,7 @@ class Stuck:
 
 logging.basicConfig(format="%(message)s")
 communicator._HANGS_S = 0.5
-communicator.Communicator(Stuck(), torch.device("cpu")).begin_abort()
+communicator.Communicator(Stuck(), torch.device("cpu"), exclusion.Exclusion()).begin_abort()
 threading.Event().wait(60)
 """
 

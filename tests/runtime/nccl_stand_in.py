@@ -64,7 +64,9 @@ class Device:
         while not self._finished.acquire(timeout=0.001):
             if aborted.is_set():
                 return False
-        return True
+        if aborted.is_set():  # The test meant to finish a kernel of a later communicator.
+            self.finish()
+        return not aborted.is_set()
 
 
 device = Device()
