@@ -269,9 +269,6 @@ def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: 
 def PGTransport(pg: ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
     """Make a joining replica receive its state over the process group that carries the gradients.
 
-    HTTP is used instead if that process group cannot send CPU tensors.
+    Whatever that process group fails to deliver is fetched over HTTP.
     """
-    if pg.takes_host_tensors:
-        return "pg"
-    logger.info("healing uses HTTP, because %s cannot send host tensors", type(pg).__name__)
-    return "http"
+    return "pg"

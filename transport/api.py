@@ -49,6 +49,8 @@ class Progress:
     rate: float = 0.0
     """The recent transfer rate in bytes per second. In the final report, the average over the fetch."""
     sources: tuple[SourceProgress, ...] = ()
+    bytes_over_group: int = 0
+    """The part of `bytes_done` that came over a process group. It is 0 after a fallback to HTTP."""
 
 
 class Transport(Protocol):

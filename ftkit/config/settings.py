@@ -178,7 +178,7 @@ class Settings(DeprecatedSettingsNames):
     )
     transport: str = _setting(
         "how a member that is behind receives the live state: over `http`, or with `pg` by send and "
-        "receive on the gradients' process group, which must be gloo and has no checksums",
+        "receive on the gradients' process group (gloo or NCCL), which has no checksums",
         values.one_of(
             *("http", "pg"),
             refusal="must be http, or pg (send and receive on the process group that carries the gradients); "

@@ -317,7 +317,6 @@ class Engine:
             if self.peers is None:
                 self.trainer = threading.current_thread()
             self._choose_group()
-            self._healer.check_transport()
             self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
             welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
             self.step.quorums.progress.open(welcome.progress_file, self.settings.group_rank)

@@ -22,6 +22,7 @@ from ftkit.core.heal_plan import Plan
 from ftkit.core.model import Record, Version
 from ftkit.core.rank import Rank
 from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch
+from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.runtime.connections import Connections, first_line
 from ftkit.runtime.state import Save, StateRegistry
 from ftkit.runtime.transfer_report import TransferReport
@@ -95,17 +96,6 @@ class Healer:
 
         `lend` does nothing for another id, because no replica is waiting for that state any more.
         """
-
-    def check_transport(self) -> None:
-        """Raise `ConfigError` if the training state is set to travel over an NCCL process group.
-
-        With NCCL, the state must be sent over HTTP.
-        """
-        data = self._connections.data
-        if isinstance(self._transport, DistributedTransport) and not data.takes_host_tensors:
-            raise ConfigError(
-                f"transport=pg: the live state cannot be sent over {type(data).__name__}; use transport=http"
-            )
 
     @property
     def forms_meanwhile(self) -> bool:
@@ -206,13 +196,15 @@ class Healer:
             if plan.heals and self.settle(plan.version):
                 rank.end_heal()
                 return None, None
-            state = self._state.save()  # before anything that may fail on only one rank (H5)
+            try:
+                state = self._state.save()  # before anything that may fail on only one rank (H5)
+            finally:
+                self._use_group(plan.quorum_id)  # the other members may need this rank to form the group
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
             if self.survey is not None:
                 self.survey.saved(state)
             self._begin(plan.quorum_id, name)
-            self._use_group(plan.quorum_id)
             if plan.heals:
                 with TransferReport(f"healing to version {plan.version}", self.show_progress) as report:
                     received = self._receive(name, state, plan, records, rank, report)
@@ -368,6 +360,7 @@ class Healer:
             size=size,
             abort=lambda: data.abort("a heal over this group was aborted"),
             timeout_s=data.timeout_s,
+            device=data.device if isinstance(data, ProcessGroupNCCL) else None,
         )
         self._transport.configure(group)
 

@@ -550,9 +550,13 @@ class Quorums:
                 kept, seconds, names = healed.bytes_kept, healed.elapsed_s, ", ".join(plan.sources)
                 num = healed.bytes_done - kept
                 self.progress.healed(num, rank.version)
-                self.record("healed", bytes=num, bytes_kept=kept, seconds=seconds)
+                over_group = healed.bytes_over_group
+                self.record(
+                    "healed", bytes=num, bytes_kept=kept, bytes_over_group=over_group, seconds=seconds
+                )
                 rate = num / max(seconds, 1e-9) / 1e9
                 text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"
+                names += " over the process group" if over_group else ""
                 present = f"; {kept / 1e6:.1f} MB were already present" if kept else ""
                 logger.info(text, plan.version, num / 1e6, seconds, rate, names, present)
 

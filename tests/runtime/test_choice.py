@@ -69,20 +69,6 @@ def test_cpu_gradients_use_gloo(manager: ftkit.Manager, monkeypatch: pytest.Monk
     assert manager.allreduce(torch.ones(1)).wait()
 
 
-def test_state_transfer_over_nccl_is_refused(
-    etcd_url: str, job: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first step reports the alternative, so the error does not wait for the first recovery."""
-    nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
-    with ftkit.Manager(
-        etcd=etcd_url, job=job, replica_id="a", transport="pg", handle_sigterm=False
-    ) as manager:
-        engine_of(manager).declare_model(on_a_gpu())
-        for _ in range(2):
-            with nccl_stand_in.a_gpu(), pytest.raises(ConfigError, match="use transport=http"):
-                manager.start_step()
-
-
 def test_an_explicit_process_group_overrides_the_default(etcd_url: str, job: str) -> None:
     group = ftkit.ProcessGroupGloo(timeout_s=5)
     with ftkit.Manager(group, etcd=etcd_url, job=job, replica_id="a", handle_sigterm=False) as manager:

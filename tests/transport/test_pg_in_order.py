@@ -108,6 +108,7 @@ def test_only_the_tensors_that_differ_are_sent_and_the_progress_counts_the_other
     differing = into["large"]["w1"].nbytes + into["large"]["w4"].nbytes
     assert differing <= ranks[1].bytes_received < differing + 1000
     assert seen[-1].bytes_done == seen[-1].bytes_total == seen[-1].bytes_kept + differing
+    assert seen[-1].bytes_over_group == differing
 
 
 @pytest.mark.parametrize("failing", [0, 1], ids=["source", "joiner"])

@@ -191,6 +191,8 @@ class FetchContext:
         """The part of `bytes_done` that was already in the destination before the fetch."""
         self.bytes_skipped = 0
         """The number of bytes that were left out of `part`, because the destination already holds them."""
+        self.bytes_over_group = 0
+        """The part of `bytes_done` that came over a process group. It is reset if that transfer fails."""
         self.failure: BaseException | None = None
         self.over = False
         self._held: set[Cuttable] = set()

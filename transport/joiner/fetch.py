@@ -188,7 +188,7 @@ class Fetch:
             if manifest.hashes is None:
                 context.start_thread(Auditor(context).run)
             if context.bytes_done:
-                arrived, context.bytes_done = context.bytes_done, 0
+                arrived, context.bytes_done, context.bytes_over_group = context.bytes_done, 0, 0
                 Reuse(context, self._raise_if_hopeless).run(arrived)
             with context.changed:
                 context.begun = True
@@ -218,6 +218,7 @@ class Fetch:
                     with context.changed:
                         source.received(nbytes)
                         context.bytes_done += nbytes
+                        context.bytes_over_group += nbytes
                         self._raise_if_hopeless()
                     self._look()
         except (Over, *TROUBLE) as error:

@@ -86,6 +86,7 @@ class Meter:
             bytes_kept=context.bytes_kept + context.bytes_skipped,
             rate=sum(source.rate for source in sources),
             sources=tuple(sources),
+            bytes_over_group=context.bytes_over_group,
         )
 
 
