@@ -27,6 +27,7 @@ SMALL, LARGE = 1, 2**15
 
 _FLOAT, _SUM = 7, 0
 library = ctypes.CDLL(None)
+_buffers: list[object] = []  # A kernel may still use a buffer after its case has returned.
 
 
 def emulate(*command: str | Path, gpus: int = 2, **settings: str) -> subprocess.CompletedProcess[str]:
@@ -58,7 +59,7 @@ def broken_rules(case: Callable[..., None], *arguments: object, gpus: int = 2, *
     run = emulate("-c", f"{call}; print('ended', flush=True); import os; os._exit(0)", gpus=gpus, **settings)
     assert "ended" in run.stdout, run.stderr
     rules = set(re.findall(r"NCCL rule '(.+?)'", run.stderr.partition("FAILED")[2]))
-    assert run.returncode == bool(rules), run.stderr
+    assert run.returncode == bool(rules), f"exit code {run.returncode}: {run.stderr}"
     return rules
 
 
@@ -107,6 +108,7 @@ class Rank:
     def __init__(self, unique: _Id, rank: int, *, blocking: bool = False) -> None:
         self.rank, self.handle, self._stream = rank, c_void_p(), c_void_p()
         self.buffer = (c_float * 2**18)(rank + 1)
+        _buffers.append(self.buffer)
         library.cudaSetDevice(rank)
         library.cudaStreamCreateWithPriority(byref(self._stream), 0, 0)
         config = _Config(blocking=blocking)
