@@ -63,12 +63,18 @@ ENVIRONMENT = {
     "ftkit.config.settings": "the one module that reads settings",
     "transport.cli": "a token in a variable shows in no list of processes; the package knows no ftkit.config",
     "ftkit.lab.bench.trainer": "torch's rank, and what NCCL takes for a host, are there only",
+    "ftkit.lab.bench.gpu_worker": "NCCL takes the choice of its transport from the environment only",
     "ftkit.groups.torch_nccl": "torch takes the switch of NCCL's watchdog from the environment only",
     "ftkit.launcher.standby_rank": "a standby is older than the port that its rank must find there",
 }
 """Modules that touch the environment, with the reason."""
 
-ENVIRONMENT_WRITERS = {"ftkit.groups.torch_nccl", "ftkit.lab.bench.trainer", "ftkit.launcher.standby_rank"}
+ENVIRONMENT_WRITERS = {
+    "ftkit.groups.torch_nccl",
+    "ftkit.lab.bench.gpu_worker",
+    "ftkit.lab.bench.trainer",
+    "ftkit.launcher.standby_rank",
+}
 """The modules among those that may also change the environment."""
 
 WRITING_CALL = re.compile(r"os\.(environb?\.(update|setdefault|pop|popitem|clear)|putenv|unsetenv)")

@@ -160,11 +160,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         seed=(0, "seed for the kill times"),
     )
 
-    gpu = which.add_parser("gpu", help="DDP and HSDP over NCCL: steps, a kill in backward, a heal")
+    gpu = which.add_parser("gpu", help="DDP and HSDP over NCCL: steps, faults and heals")
     gpu.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: the same over gloo")
     gpu.add_argument("--model", choices=("ddp", "hsdp"), help="run only this model (default: both)")
     parameters = "size of the model's parameters in MiB (default 1024, on CPUs 4)"
     gpu.add_argument("--state-mib", type=int, metavar="N", help=parameters)
+    faults = (
+        "faults to inject after the kill in backward: all (default), none, or a comma-separated list of "
+        "planned, first-bucket, init, own-collective, network and pg-heal"
+    )
+    gpu.add_argument("--faults", default="all", metavar="LIST", help=faults)
     _numbers(gpu, groups=(2, "replica groups, 2 to 4"), steps=(50, "steps to be timed"))
 
     for each in which.choices.values():
@@ -240,4 +245,4 @@ def run(args: argparse.Namespace) -> int:
         from ftkit.lab.bench.figures import as_text
 
         print(as_text(result))
-    return int(any("error" in row for row in result.get("rows", ())))
+    return int(any("error" in row for row in (*result.get("rows", ()), *result.get("faults", ()))))

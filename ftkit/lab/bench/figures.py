@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ftkit.dashboard.text import table
-from ftkit.groups.sockets import borrow, open_sockets
+from ftkit.groups.sockets import Descriptor, borrow, open_sockets
 
 Row = dict[str, Any]
 Progress = Callable[[str], None]
@@ -104,7 +104,12 @@ def etcd_requests(url: str) -> Counter[str]:
 
 def bytes_sent() -> int:
     """Return the total bytes sent over the open TCP connections of this process, from `TCP_INFO`."""
-    total = 0
+    return sum(bytes_sent_by_socket().values())
+
+
+def bytes_sent_by_socket() -> dict[Descriptor, int]:
+    """Return the bytes sent over each open TCP connection of this process."""
+    sent = {}
     for descriptor in {found.inode: found for found in open_sockets()}.values():
         connection = borrow(descriptor)
         if connection is None:
@@ -112,5 +117,5 @@ def bytes_sent() -> int:
         with connection:
             if connection.family != socket.AF_UNIX and connection.type == socket.SOCK_STREAM:
                 info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_SENT + 8)
-                total += struct.unpack_from("Q", info, _BYTES_SENT)[0]
-    return total
+                sent[descriptor] = struct.unpack_from("Q", info, _BYTES_SENT)[0]
+    return sent

@@ -2,7 +2,8 @@
 
 The benchmark runs DDP with one rank per replica, and HSDP with two. It first compares the step time with
 plain torch. It then kills a replica during a backward pass, and measures how long the other replicas pause.
-Finally, it times the device-to-device copy of the state to the restarted replica.
+It also times the copy of the state to the restarted replica. Finally, it injects the faults that NCCL handles
+worst (`gpu_faults`).
 
 The same benchmark also runs on CPUs.
 """
@@ -13,58 +14,115 @@ import itertools
 import tempfile
 import time
 from argparse import Namespace
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
+from ftkit.config import child_environment
 from ftkit.errors import ConfigError, FtkitError
+from ftkit.lab.bench import gpu_faults
 from ftkit.lab.bench.figures import Progress, Row, median, write_flags
-from ftkit.lab.bench.recovery import TRAINER, commits, trial, wait_commits
+from ftkit.lab.bench.recovery import commits, trial, wait_commits
 from ftkit.lab.bench.steady import run_workers
 from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
+
+WORKER = Path(__file__).with_name("gpu_worker.py")
 
 RANKS = {"DDP": 1, "HSDP": 2}
 """The number of ranks per replica group for each kind of parallelism."""
 
 NO_GPU = "torch sees no GPU, so there is nothing to measure; `--device cpu` runs the benchmark over gloo"
 
+NO_HARDWARE_ERROR = (
+    "the network error is a closed TCP connection of NCCL's socket transport, with DDP only; "
+    "an error of InfiniBand or NVLink cannot be caused safely without root"
+)
+
+
+class Variant(NamedTuple):
+    """How a job differs from the ordinary job. Faults with the same variant share one job."""
+
+    own_collective: bool = False
+    over_sockets: bool = False
+    transport: str = "http"
+
+
+FAULTS: dict[str, tuple[Variant, Callable[[LocalJob], list[Row]]]] = {
+    "planned": (Variant(), gpu_faults.planned_change),
+    "first-bucket": (Variant(), gpu_faults.death_before_first_bucket),
+    "init": (Variant(), gpu_faults.death_in_init),
+    "own-collective": (Variant(own_collective=True), gpu_faults.death_after_own_collective),
+    "network": (Variant(over_sockets=True), gpu_faults.network_error),
+    "pg-heal": (Variant(transport="pg"), gpu_faults.heal_over_group),
+}
+"""Maps each value of `--faults` to the job that it needs and to the function that injects it."""
+
 
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run the benchmark for the parallelism in `args.model` (DDP or HSDP), or by default for both.
 
-    The result has one row per parallelism. If a run fails, its row has the message under the key "error".
+    The result has one row per parallelism under "rows", and one row per parallelism and fault under "faults".
+    If a run fails, its row has the message under the key "error".
     """
     device, groups, steps = args.device, args.groups, args.steps
     if groups > 4 or steps < 2:
         raise ConfigError("ftkit bench gpu takes 2 to 4 --groups, and at least 2 --steps")
+    faults = _chosen_faults(args.faults)
     models = [args.model.upper()] if args.model else [*RANKS]
     state_mib = args.state_mib or (4 if device == "cpu" else 1024)
     gpus = torch.cuda.device_count() if device == "cuda" else 0
     result: Row = {"bench": "gpu", "device": device, "gpus": gpus, "replicas": groups, "state_mib": state_mib}
     if device == "cuda" and not gpus:
-        return {**result, "rows": [], "note": NO_GPU}
+        return {**result, "rows": [], "faults": [], "note": NO_GPU}
     result |= {"hardware": torch.cuda.get_device_name() if gpus else "CPU", "torch": torch.__version__}
-    rows = []
+    rows, fault_rows = [], []
     for name in models:
         ranks = RANKS[name]
         row: Row = {"model": f"{name}, {groups} x {ranks}"}
         flags: dict[str, Any] = {"device": device, "groups": groups, "ranks": ranks, "model_mib": state_mib}
         flags |= {"width": 4096 if state_mib >= 256 else 512, "backend": "nccl" if gpus else "gloo"}
-        with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as folder:
-            try:
-                progress(f"{name}: plain torch")
-                row["torch_ms"] = _torch_alone(flags, steps)
-                progress(f"{name}: ftkit, a kill in backward, and a heal")
-                row |= _with_ftkit(Path(folder), flags, steps)
+        # Broken sockets inside a sharded group would end the script's own communicators.
+        todo = [fault for fault in faults if ranks == 1 or fault != "network"]
+        found: list[Row] = []
+
+        def tell(text: str, name: str = name) -> None:
+            progress(f"{name}: {text}")
+
+        try:
+            tell("plain torch")
+            row["torch_ms"] = _torch_alone(flags, steps)
+            tell("ftkit, a kill in backward, and a heal")
+            with _job(flags, Variant()) as job:
+                row |= _steps_and_kill(job, steps, counts_syncs=bool(gpus))
                 row["ratio"] = round(row["step_ms"] / row["torch_ms"], 3)
-            except FtkitError as error:
-                row["error"] = str(error)
+                found += _inject(job, Variant(), todo, tell)
+            while todo:
+                variant = FAULTS[todo[0]][0]
+                tell(f"starting a job for the fault {todo[0]}")
+                with _job(flags, variant) as job:
+                    found += _inject(job, variant, todo, tell)
+        except FtkitError as error:
+            row["error"] = str(error)
         rows.append(row)
-    note = ""
+        fault_rows += [{"model": row["model"], **each} for each in found]
+    notes = []
+    if gpus and "EMULATED_NETWORK" in child_environment():
+        notes.append("the GPUs and NCCL are emulated")
     if gpus and gpus < groups * max(RANKS[name] for name in models):
-        note = f"ranks share {gpus} GPUs: this shows whether ftkit works, but the times mean little"
-    return {**result, "rows": rows, "note": note}
+        notes.append(f"ranks share {gpus} GPUs: this shows whether ftkit works, but the times mean little")
+    if gpus and "network" in faults:
+        notes.append(NO_HARDWARE_ERROR)
+    return {**result, "rows": rows, "faults": fault_rows, "note": "; ".join(notes)}
+
+
+def _chosen_faults(text: str) -> list[str]:
+    names = {"all": [*FAULTS], "none": []}.get(text, text.split(","))
+    if not set(names) <= FAULTS.keys():
+        raise ConfigError(f"--faults {text}: must be all, none, or a list of {', '.join(FAULTS)}")
+    return [name for name in FAULTS if name in names]
 
 
 def _torch_alone(flags: dict[str, Any], steps: int) -> float:
@@ -74,32 +132,60 @@ def _torch_alone(flags: dict[str, Any], steps: int) -> float:
     return round(float(result["step_ms"]), 3)
 
 
-def _with_ftkit(folder: Path, flags: dict[str, Any], steps: int) -> Row:
-    groups = flags["groups"]
-    encoded = write_flags(how="ftkit", journal=folder / "journal", state_mib=0, period_ms=0, **flags)
-    setup = Setup(
-        folder=folder,
-        script=(TRAINER, encoded),
-        groups=groups,
-        ranks=flags["ranks"],
-        lease_ttl=5,
-        restart_delay_s=1.0,  # Let the survivors train without the victim first.
-    )
-    with LocalJob(setup) as job:
-        job.start()
-        begun = time.monotonic()
-        wait_commits(job, job.names, steps, begun, groups)
-        times = commits(job, job.names[0], begun, groups)
-        result = trial(job, job.names[-1], "backward")
-        heals = [line for line in job.history.lines(job.names[-1], "event") if line.kind == "healed"]
-    if not heals:
-        raise FtkitError("the restarted group received no state")
-    heal = heals[-1]
+@contextmanager
+def _job(flags: dict[str, Any], variant: Variant) -> Iterator[LocalJob]:
+    """Start a job, and wait until all its replicas train."""
+    with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
+        more = {"journal": Path(name, "journal"), "state_mib": 0, "period_ms": 0, **variant._asdict()}
+        setup = Setup(
+            folder=Path(name),
+            script=(WORKER, write_flags(**flags, **more)),
+            groups=flags["groups"],
+            ranks=flags["ranks"],
+            lease_ttl=5,
+            timeout=15.0,
+            restart_delay_s=1.0,  # Let the survivors train without the victim first.
+            settings={"transport": variant.transport},
+        )
+        with LocalJob(setup) as job:
+            job.start()
+            wait_commits(job, job.names, 2, 0.0, setup.groups)
+            yield job
+
+
+def _steps_and_kill(job: LocalJob, steps: int, *, counts_syncs: bool) -> Row:
+    groups, begun = len(job.names), time.monotonic()
+    wait_commits(job, job.names, steps, begun, groups)
+    times = commits(job, job.names[0], begun, groups)
+    row: Row = {"step_ms": median([1e3 * (after - before) for before, after in itertools.pairwise(times)])}
+    if counts_syncs:
+        row["host_syncs"] = gpu_faults.ask(job, job.names[0], "syncs")
+    result = trial(job, job.names[-1], "backward")
+    healed, rate = gpu_faults.heal_of(job)
     return {
-        "step_ms": median([1e3 * (after - before) for before, after in itertools.pairwise(times)]),
+        **row,
         "pause_ms": round(1e3 * max(result["pause_s"]), 1),
         "failed_steps": result["failed_steps"],
         "rejoin_s": round(result["rejoin_s"], 2),
-        "healed_mib": round(heal.bytes / 2**20, 1),
-        "heal_gb_s": round(heal.bytes / 1e9 / max(heal.seconds, 1e-9), 2),
+        "healed_mib": round(healed / 2**20, 1),
+        "heal_gb_s": rate,
     }
+
+
+def _inject(job: LocalJob, variant: Variant, todo: list[str], progress: Progress) -> list[Row]:
+    """Inject the faults that suit the job, and remove them from `todo`.
+
+    Stop if the job does not recover from a fault. The remaining faults then need a new job.
+    """
+    rows: list[Row] = []
+    for name in [name for name in todo if FAULTS[name][0] == variant]:
+        todo.remove(name)
+        progress(f"injecting the fault {name}")
+        try:
+            found = FAULTS[name][1](job)
+        except FtkitError as error:
+            return [*rows, {"fault": name, "error": f"{name}: {error}"}]
+        for row in found:
+            progress(f"{row['fault']}: {row.get('note') or 'a pause of {pause_ms} ms'.format(**row)}")
+        rows += found
+    return rows

@@ -125,7 +125,7 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
     result: Row = {
         "pause_s": [_longest_pause(job, name, failed_at, times[2]) for name, times in after.items()],
         "to_next_commit_s": [times[0] - failed_at for times in after.values()],
-        "failed_steps": _failed_steps(job, survivors, failed_at),
+        "failed_steps": failed_steps(job, survivors, failed_at),
     }
     if job.history.newest_life(victim) is old:
         # The process is still alive, for example because it is frozen or hung.
@@ -139,7 +139,7 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
     result["failure_to_commit_s"], result["rejoin_s"] = joined - failed_at, joined - started
     since = max(again.since, *(times[2] for times in after.values()))
     result["join_pause_s"] = max(_longest_pause(job, name, since, joined + 1.0) for name in survivors)
-    result["join_failed_steps"] = _failed_steps(job, survivors, since)
+    result["join_failed_steps"] = failed_steps(job, survivors, since)
     return result
 
 
@@ -171,7 +171,8 @@ def _longest_pause(job: LocalJob, name: str, since: float, until: float) -> floa
     return max(pause.seconds for pause in mine if pause.until > since and pause.since < until)
 
 
-def _failed_steps(job: LocalJob, names: Sequence[str], since: float) -> int:
+def failed_steps(job: LocalJob, names: Sequence[str], since: float) -> int:
+    """Return the most steps that one of the groups in `names` had to repeat after the time `since`."""
     return max(
         sum(not step.committed and step.monotonic > since for step in job.history.lines(name, "step"))
         for name in names

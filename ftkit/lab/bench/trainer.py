@@ -132,12 +132,25 @@ def train_with_torch(args: Any) -> None:
     dist.destroy_process_group()
 
 
+def place_of_rank(args: Any) -> torch.device:
+    """Choose the device for this rank of a job that `ftkit launch` has started."""
+    rank, group = int(os.environ.get("RANK", "0")), int(os.environ["FTKIT_REPLICA_ID"].rpartition("-")[2])
+    return place(args.device, group * args.ranks + rank, args.groups * args.ranks)
+
+
 def train_with_ftkit(args: Any) -> None:
     """Train forever as one rank of one replica group."""
-    rank, group = int(os.environ.get("RANK", "0")), int(os.environ["FTKIT_REPLICA_ID"].rpartition("-")[2])
-    device = place(args.device, group * args.ranks + rank, args.groups * args.ranks)
+    device = place_of_rank(args)
     if args.ranks > 1:
         dist.init_process_group(args.backend)
+    step = ftkit_stepper(args, device)
+    while True:
+        step()
+
+
+def ftkit_stepper(args: Any, device: torch.device) -> Callable[[], None]:
+    """Set up this rank, and return a function that runs one training step and logs the step."""
+    rank = int(os.environ.get("RANK", "0"))
     model = Net(args.width, args.model_mib, device)
     extra = torch.ones(int(args.state_mib * 2**18))
     manager = ftkit.Manager()
@@ -151,7 +164,7 @@ def train_with_ftkit(args: Any) -> None:
     log = open_journal(args.journal, manager) if rank == 0 else lambda *_, **__: None
     manager.on_event(lambda e: log("event", kind=e.kind, **e.detail) if e.kind == "healed" else None)
 
-    while True:
+    def step() -> None:
         before = manager.current_step()
         optimizer.zero_grad()
         loss = net(model.input).mean()
@@ -159,6 +172,8 @@ def train_with_ftkit(args: Any) -> None:
         loss.backward()
         optimizer.step()
         log("step", committed=manager.current_step() > before, **place_of(manager))
+
+    return step
 
 
 def train_locally(args: Any) -> None:

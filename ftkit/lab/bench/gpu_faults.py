@@ -1,0 +1,107 @@
+"""Inject the faults of `ftkit bench gpu` into a running job, and measure how long the other replicas pause.
+
+Each function takes a job in which all replicas train, and returns when all replicas train again. The last
+replica is the victim. `gpu_worker` carries out the faults that must happen inside a rank.
+"""
+
+from __future__ import annotations
+
+import time
+
+from ftkit.errors import FtkitError
+from ftkit.lab.bench.figures import Row
+from ftkit.lab.bench.recovery import failed_steps, trial, wait_commits
+from ftkit.lab.job import LocalJob
+from ftkit.lab.oracle.survivors import pauses
+
+
+def ask(job: LocalJob, name: str, request: str) -> float:
+    """Make a request of the running replica `name`, and return the number that the replica answers."""
+    (job.setup.folder / f"{name}.{request}").touch()
+    job.wait_for(lambda: _answer(job, name, request) is not None, f"{name} to answer the request {request!r}")
+    return _answer(job, name, request) or 0.0
+
+
+def _answer(job: LocalJob, name: str, request: str) -> float | None:
+    path = job.setup.folder / f"{name}.{request}.answer"
+    return float(path.read_text()) if path.exists() else None
+
+
+def heal_of(job: LocalJob) -> tuple[int, float]:
+    """Return the bytes of the victim's latest heal, and their rate in GB/s."""
+    heals = [line for line in job.history.lines(job.names[-1], "event") if line.kind == "healed"]
+    if not heals:
+        raise FtkitError("the restarted group received no state")
+    return heals[-1].bytes, round(heals[-1].bytes / 1e9 / max(heals[-1].seconds, 1e-9), 2)
+
+
+def planned_change(job: LocalJob) -> list[Row]:
+    """Let the victim leave and join again. Each pause is the longest step of the other replicas."""
+    result = trial(job, job.names[-1], "leave")
+    return [
+        _row("planned leave", max(result["pause_s"]), result["failed_steps"]),
+        _row("planned join", result["join_pause_s"], result["join_failed_steps"]),
+    ]
+
+
+def death_in_init(job: LocalJob) -> list[Row]:
+    """Let a joining replica die while the communicator is being initialized."""
+    return [_joiner_dies(job, "init", "death during initialization")]
+
+
+def death_before_first_bucket(job: LocalJob) -> list[Row]:
+    """Let a joining replica die before it sends its first gradients."""
+    return [_joiner_dies(job, "first-bucket", "death before the first bucket")]
+
+
+def death_after_own_collective(job: LocalJob) -> list[Row]:
+    """Let a joining replica die before its first gradients, in a job whose script has used NCCL itself."""
+    return [_joiner_dies(job, "first-bucket", "death before the first bucket, script has used NCCL")]
+
+
+def network_error(job: LocalJob) -> list[Row]:
+    """Break the victim's connections for gradients, without ending any process."""
+    if not ask(job, job.names[-1], "network"):
+        return [
+            {"fault": "network error", "note": "not tested, because no TCP connection carries the gradients"}
+        ]
+    job.look()
+    return [_recovery(job, "network error", job.history.faults[-1].monotonic, len(job.names))]
+
+
+def heal_over_group(job: LocalJob) -> list[Row]:
+    """Restart the victim in a job with `transport="pg"`, and measure its heal."""
+    result = trial(job, job.names[-1], "kill")
+    size, rate = heal_of(job)
+    received = _answer(job, job.names[-1], "received") or 0.0
+    if received < size:
+        raise FtkitError(f"only {received:.0f} of the state's {size} bytes came over the process group")
+    row = _row("join with transport=pg", result["join_pause_s"], result["join_failed_steps"])
+    return [{**row, "heal_gb_s": rate}]
+
+
+def _joiner_dies(job: LocalJob, request: str, title: str) -> Row:
+    victim, begun = job.names[-1], time.monotonic()
+    (job.setup.folder / f"{victim}.{request}").touch()  # The restarted process takes the request.
+    job.victim(victim).strike("kill")
+
+    def deaths() -> list[float]:
+        return [f.monotonic for f in job.history.faults if f.kind == request and f.monotonic > begun]
+
+    job.wait_for(lambda: bool(deaths()), f"{victim} to restart and die")
+    row = _recovery(job, title, deaths()[0], len(job.names) - 1)
+    wait_commits(job, job.names, 3, time.monotonic(), len(job.names))
+    return row
+
+
+def _recovery(job: LocalJob, title: str, failed_at: float, members: int) -> Row:
+    """Wait until `members` replicas train. The pause is the longest time without a commit after the fault."""
+    survivors = job.names[:-1]
+    wait_commits(job, survivors, 3, failed_at + 0.5, members)
+    after = [p for p in pauses(job.history) if p.replica in survivors and p.until > failed_at]
+    pause_s = max(p.until - max(p.since, failed_at) for p in after)
+    return _row(title, pause_s, failed_steps(job, survivors, failed_at))
+
+
+def _row(title: str, pause_s: float, failed: int) -> Row:
+    return {"fault": title, "pause_ms": round(1e3 * pause_s, 1), "failed_steps": failed}
