@@ -14,6 +14,7 @@ communicators. The NCCL group of a planned quorum is then prepared while the cur
 
 from __future__ import annotations
 
+import logging
 import re
 import threading
 import time
@@ -40,6 +41,8 @@ from ftkit.runtime.digest import WRAP
 from ftkit.telemetry.logs import plain
 from transport.state.boxes import Box
 from transport.threadpool import Task, ThreadPool
+
+logger = logging.getLogger(__name__)
 
 _FORMS_S = 1.0
 """How many seconds `abort` waits for a process group whose rendezvous is still running."""
@@ -261,11 +264,16 @@ class Connections:
             self._prepared[quorum.id] = attempt
         try:
             attempt.result()
-        except GroupError as error:
-            self._failed_preparations += not isinstance(error, Aborted)
-            votes.abort(first_line(error))  # a joining replica must not wait for this member
-            self._discard(quorum.id, first_line(error))
-            raise
+        except Exception as error:
+            why = first_line(error)
+            if not isinstance(error, Aborted):
+                self._failed_preparations += 1
+                logger.warning("could not prepare the NCCL group of quorum %d: %s", quorum.id, why)
+            votes.abort(why)  # a joining replica must not wait for this member
+            self._discard(quorum.id, why)
+            if isinstance(error, GroupError):
+                raise
+            raise GroupError(why) from error
 
     def _discard(self, quorum_id: int, why: str) -> None:
         """Abort and free the NCCL group that was prepared for a quorum, if there is one."""

@@ -1,4 +1,4 @@
-"""A sharded job that records when ftkit creates and uses its process group, and a fault in that job."""
+"""A sharded job that records when ftkit creates and uses its process group, and faults in that job."""
 
 from __future__ import annotations
 
@@ -22,14 +22,19 @@ from tests.conftest import wait_until
 FAULT_STEP = 2
 
 
-def recording_group(device: str, calls: list[str]) -> ftkit.ProcessGroup:
-    """Return a group that ftkit treats as NCCL, and that appends its calls to `calls`."""
+def recording_group(device: str, calls: list[str], *, dies: bool = False) -> ftkit.ProcessGroup:
+    """Return a group that ftkit treats as NCCL, and that appends its calls to `calls`.
+
+    With `dies`, the process is killed when ftkit creates the group.
+    """
 
     class Recording(ftkit.ProcessGroupNCCL if device == "cuda" else ftkit.ProcessGroupGloo):
         takes_host_tensors = False
 
         def configure(self, *arguments: Any, **options: Any) -> None:
             calls.append("create")
+            if dies:
+                os.kill(os.getpid(), signal.SIGKILL)
             super().configure(*arguments, **options)
 
         def allreduce(self, *arguments: Any, **options: Any) -> Any:
@@ -79,3 +84,30 @@ def death_in_backward(place: Place, settings: dict[str, Any], device: str, folde
         told["weights"] = [p.to_local().tolist() for p in model.parameters()]
         dist.barrier()
     return told
+
+
+def death_at_the_gate(place: Place, settings: dict[str, Any], device: str) -> dict[str, Any]:
+    """Kill the last group while the others create their first communicator, and return their first step."""
+    model = blocks().to(device)
+    divided = by_fsdp(model, init_device_mesh(device, (place.ranks,)))
+    group = recording_group(device, [], dies=place.group == place.groups - 1)
+    more = {"min_replicas": place.groups - 1, "expected_replicas": place.groups}
+    # A first step that follows the initial synchronization is never salvaged.
+    with manager(settings | more, pg=group, init_sync=False) as m:
+        m.register_state_dict_fn("model", model.load_state_dict, model.state_dict)
+        ftkit.replicate(m, model, bucket_bytes=BUCKET)
+        m.start_step()
+        divided.backward(torch.randn(ROWS, WIDTH, device=device) + place.group)
+        gradients = [p.grad.to_local().tolist() for p in model.parameters()]
+        return {"committed": m.should_commit(), "members": len(m.members()), "gradients": gradients}
+
+
+def early_allreduce(place: Place, settings: dict[str, Any]) -> float:
+    """Return the average of the group numbers, which is requested before the first backward pass."""
+    with manager(settings, pg=ftkit.ProcessGroupNCCL()) as m:
+        m.start_step()
+        number = torch.full((1,), float(place.group), device="cuda")
+        m.allreduce(number).wait()
+        average = number.item()
+        assert m.should_commit()
+    return average

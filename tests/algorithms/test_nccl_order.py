@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,11 +18,8 @@ def test_a_sharded_group_creates_its_communicator_after_the_backward_pass(
     device: str, tmp_path: Path, etcd_url: str
 ) -> None:
     """NCCL may deadlock if a communicator is created, or used by another thread, alongside FSDP2's."""
-    world = World(tmp_path, etcd_url, groups=3, ranks=2, device=device)
-    try:
+    with closing(World(tmp_path, etcd_url, groups=3, ranks=2, device=device)) as world:
         survivors = world.run(cases.death_in_backward, device, tmp_path)[:4]
-    finally:
-        world.close()
     for told in survivors:
         assert all(told["committed"]), "the step is still salvaged"
         for step, calls in enumerate(told["calls"]):
@@ -31,3 +29,25 @@ def test_a_sharded_group_creates_its_communicator_after_the_backward_pass(
             else:
                 assert calls[0] == "reduce", "later steps overlap the all-reduce with the backward pass"
     assert [told["weights"] for told in survivors[:2]] == [told["weights"] for told in survivors[2:]]
+
+
+@pytest.mark.parametrize(
+    "device", [pytest.param("cpu", marks=pytest.mark.extended), pytest.param("cuda", marks=pytest.mark.gpu)]
+)
+def test_a_death_while_the_communicator_is_created_costs_no_step(
+    device: str, tmp_path: Path, etcd_url: str
+) -> None:
+    """The training thread is waiting for the communicator, and must create the next quorum's instead."""
+    with closing(World(tmp_path, etcd_url, groups=3, ranks=2, device=device)) as world:
+        survivors = world.run(cases.death_at_the_gate, device)[:4]
+    assert [(told["committed"], told["members"]) for told in survivors] == [(True, 2)] * 4
+    assert survivors[:2] == survivors[2:]
+
+
+@pytest.mark.gpu
+def test_an_allreduce_of_the_script_does_not_wait_for_the_backward_pass(
+    tmp_path: Path, etcd_url: str
+) -> None:
+    """The script may need the result to compute its loss, so the communicator must be created earlier."""
+    with closing(World(tmp_path, etcd_url, groups=2, ranks=2, device="cuda")) as world:
+        assert world.run(cases.early_allreduce) == [0.5] * 4

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
 import pytest
+import torch
 
 from ftkit.config import Settings
 from ftkit.core.model import FRESH, Quorum, Record, Seat
-from ftkit.errors import Aborted
+from ftkit.errors import Aborted, GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.store import RendezvousStore
 from ftkit.runtime.connections import Connections
@@ -36,3 +39,74 @@ def test_a_rank_does_not_wait_for_the_members_of_an_ended_quorum() -> None:
         with pytest.raises(Aborted, match="b has died"):
             connections.meet(Quorum(id=1, seats=seats), records)
         assert time.monotonic() - begun < 10
+
+
+class LikeNccl(ProcessGroupGloo):
+    """A gloo group that ftkit treats as NCCL, and that counts how often it was prepared."""
+
+    takes_host_tensors = False
+    num_prepared = 0
+    has_room = True
+
+    def _build_ahead(self, attempt: Any) -> Any:
+        self.num_prepared += 1
+        if not self.has_room:
+            raise RuntimeError("out of memory")
+        return super()._build_ahead(attempt)
+
+
+class Pair:
+    """Two members in one process, which go through planned quorums together."""
+
+    def __init__(self, store: str) -> None:
+        self.groups = [LikeNccl(), LikeNccl()]
+        self.members = [
+            Connections(Settings.resolve({}, etcd="http://127.0.0.1:1", job="j", replica_id=name), group)
+            for name, group in zip("ab", self.groups, strict=True)
+        ]
+        self._records = {name: Record(replica_id=name, incarnation="1", rendezvous=store) for name in "ab"}
+        self._id = 1
+
+    def change(self) -> list[BaseException | None]:
+        """Prepare and enter the next quorum, run an all-reduce in it, and return each member's error."""
+        self._id += 1
+        quorum = Quorum(id=self._id, after=1, seats=tuple(Seat(name, "1", FRESH) for name in "ab"))
+
+        def enter(member: Connections) -> None:
+            member.allow_meeting()
+            member.meet_ahead(quorum, self._records)
+            member.meet(quorum, self._records)
+            member.form(quorum, self._records)
+            one = torch.ones(1)
+            member.reduce(one).wait()
+            assert one.item() == 2
+
+        with ThreadPoolExecutor() as pool:
+            return [done.exception() for done in [pool.submit(enter, member) for member in self.members]]
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    with RendezvousStore() as store:
+        made = Pair(store.address)
+        yield made
+        for member in made.members:
+            member.close()
+
+
+def test_a_group_is_prepared_only_if_all_members_can_prepare_it(pair: Pair) -> None:
+    """A member that prepares would otherwise wait in vain for a sharded member or an earlier release."""
+    assert pair.change() == [None, None]
+    assert [group.num_prepared for group in pair.groups] == [1, 1]
+    pair.groups[1].takes_host_tensors = True
+    assert pair.change() == [None, None]
+    assert [group.num_prepared for group in pair.groups] == [1, 1]
+
+
+def test_members_that_cannot_hold_two_groups_change_the_quorum_without_preparing(pair: Pair) -> None:
+    """No replica could ever join if the members kept trying to prepare."""
+    for group in pair.groups:
+        group.has_room = False
+    for _ in range(2):
+        assert all(isinstance(error, GroupError) for error in pair.change())
+    assert pair.change() == [None, None]
