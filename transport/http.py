@@ -41,6 +41,8 @@ from transport.state.staging import wait_for_device
 from transport.threadpool import ThreadPool
 
 _WILDCARDS = ("", "0.0.0.0", "::")
+_READY_THREADS = 4
+"""The number of threads that both sides of an offer start early, for the short fetch that follows it."""
 
 
 class HTTPTransport(DeprecatedHTTPNames):
@@ -159,6 +161,8 @@ class HTTPTransport(DeprecatedHTTPNames):
         The offer replaces the previous offer, and is independent of `publish` and `withdraw`.
         """
         self._board.offer = publication_of(tensors, self._chunk_bytes)
+        if tensors:
+            self._pool.reserve(_READY_THREADS)
 
     def publish(self, version: str, state: object, *, snapshot: bool = False) -> None:
         """Make `state` available to peers under the name `version` until `withdraw` is called.
@@ -317,6 +321,7 @@ class HTTPTransport(DeprecatedHTTPNames):
         Return the id of the offer, and the names of the tensors that are now equal. Nothing is compared or
         copied if the id is `unless`.
         """
+        self._pool.reserve(_READY_THREADS)
         fetch = OfferFetch(
             source,
             into,

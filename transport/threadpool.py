@@ -81,6 +81,15 @@ class ThreadPool:
         thread.tasks.put(task)
         return task
 
+    def reserve(self, num: int) -> None:
+        """Start threads until `num` are idle, so that later tasks need not wait for new threads."""
+        while len(self._idle) < num:
+            thread = _Thread(self._back)
+            thread.start()
+            if not self._back(thread):
+                thread.tasks.put(None)
+                return
+
     def _back(self, thread: _Thread) -> bool:
         """Return a thread to the pool after its task has finished.
 

@@ -30,6 +30,16 @@ def make_idle(pool: ThreadPool, num: int) -> None:
         task.wait()
 
 
+def test_a_task_runs_on_a_reserved_thread():
+    before, used = set(threading.enumerate()), []
+    with ThreadPool() as pool:
+        pool.reserve(2)
+        reserved = set(threading.enumerate()) - before
+        pool.start(lambda: used.append(threading.current_thread()), "task").wait()
+        assert used[0] in reserved
+    pool.reserve(2)  # A closed pool keeps no thread, and the call must still return.
+
+
 def test_a_thread_that_has_finished_a_task_takes_the_next(pool: ThreadPool) -> None:
     make_idle(pool, 1)
     seen: set[int] = set()

@@ -48,7 +48,7 @@ class Auditor:
                 if link is None or best is not source:
                     if link is not None:
                         self.context.drop_link(link)
-                    link, source = self.context.new_link(best), best
+                    link, source = self.context.take_link(best), best
                 self._get(link, best, ledger, *wanted)
         except Over:
             pass

@@ -195,6 +195,8 @@ class FetchContext:
         """The part of `bytes_done` that came over a process group. It is reset if that transfer fails."""
         self.failure: BaseException | None = None
         self.over = False
+        self._idle_links: dict[str, Link] = {}
+        """The open connections that `keep_link` has stored, by the source's address."""
         self._held: set[Cuttable] = set()
         self._tasks: list[Task] = []
 
@@ -294,6 +296,8 @@ class FetchContext:
             # An interrupted link receives nothing, even if its thread is still resolving a host name.
             if not task.wait(END_WAIT_S):
                 logger.warning("a thread that was fetching version %s has not exited yet", self.version)
+        while self._idle_links:
+            self.drop_link(self._idle_links.popitem()[1])
 
     def _interrupt(self) -> None:
         with self.changed:
@@ -321,6 +325,14 @@ class FetchContext:
         link = self.settings.make_link(source.address, check=check or self.check)
         self.hold(link)
         return link
+
+    def take_link(self, source: Source) -> Link:
+        """Return the connection to a source that `keep_link` has stored, or else a new connection."""
+        return self._idle_links.pop(source.address, None) or self.new_link(source)
+
+    def keep_link(self, source: Source, link: Link) -> None:
+        """Store the idle connection that `take_link` returned, so that the next request need not connect."""
+        self._idle_links[source.address] = link
 
     def drop_link(self, link: Link) -> None:
         """Close a connection that `new_link` returned, and stop tracking it."""

@@ -158,7 +158,7 @@ class Comparison:
         all have arrived.
         """
         context = self._context
-        link, headers = context.new_link(source), {"If-Match": f'"{context.etag}"'}
+        link, headers = context.take_link(source), {"If-Match": f'"{context.etag}"'}
         try:
             while rest:
                 query = f"{self._query(probes, choice, rest)}&wait={PUBLISH_S}"
@@ -168,8 +168,10 @@ class Comparison:
                     raise Garbled("the source sent an incomplete checksum")
                 yield [raw[at : at + HASH_BYTES] for at in range(0, len(raw), HASH_BYTES)]
                 rest = rest[len(raw) // HASH_BYTES :]
-        finally:
+        except BaseException:
             context.drop_link(link)
+            raise
+        context.keep_link(source, link)
 
     def _query(self, probes: bool, choice: str, rest: list[int]) -> str:
         """Return the path and query of the HTTP request for the next checksums.

@@ -3,7 +3,7 @@
 The kernel write-protects the pages (userfaultfd in asynchronous mode). At the first write to a page, the
 kernel lifts the protection by itself and the write proceeds. A scan of the page tables (`PAGEMAP_SCAN`) then
 shows which pages are no longer protected. This sees every write by the CPU, whether it comes from torch,
-`.data`, numpy or a C extension. A scan takes about 0.3 ms per GiB.
+`.data`, numpy or a C extension. A scan takes up to 1 ms per GiB.
 
 The feature needs Linux 6.7 and a seccomp profile that allows `userfaultfd`. Otherwise nothing is watched.
 """
