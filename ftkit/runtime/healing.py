@@ -166,9 +166,11 @@ class Healer:
                 # The others must learn of a failure, and a source must not train while its tensors are being
                 # read.
                 votes, told = self._connections.votes, [int(failure is not None)]
-                (failures,) = votes.highest(told, timeout_s=self._timeout_s)
+                with self._connections.script_waits():  # a failed transfer may abort NCCL at once (H8)
+                    (failures,) = votes.highest(told, timeout_s=self._timeout_s)
         finally:
-            self.end()
+            with self._connections.script_waits():
+                self.end()
         if isinstance(failure, JobMismatch):
             raise failure
         if failure is not None:
@@ -206,7 +208,8 @@ class Healer:
                 self.survey.saved(state)
             self._begin(plan.quorum_id, name)
             if plan.heals:
-                with TransferReport(f"healing to version {plan.version}", self.show_progress) as report:
+                report = TransferReport(f"healing to version {plan.version}", self.show_progress)
+                with report, self._connections.script_waits():
                     received = self._receive(name, state, plan, records, rank, report)
                 is_rebuild = int(self._state.is_rebuild(received[0], state))
             else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -41,7 +42,7 @@ class Member:
         state = StateRegistry()
         state.register("weights", lambda loaded: None, lambda: self.weights)
         # There is no other rank to agree with, and this test does not need the final barrier.
-        alone = cast(Connections, SimpleNamespace(agree=lambda words: words))
+        alone = cast(Connections, SimpleNamespace(agree=lambda words: words, script_waits=nullcontext))
         self.healer = Healer(self.transport, state, alone, Settings.resolve({}))
 
     def exchange(self, quorum: Quorum, members: list[Member]) -> None:
