@@ -20,8 +20,13 @@ LIGHTHOUSE = {"min_replicas": 1, "heartbeat_timeout_ms": 100, "join_timeout_ms":
 TORCHFT = {"heartbeat_interval_ms": 10, "gloo_timeout_s": 1, "use_async_quorum": True}
 AGENT = ("--max-restarts=1000000", "--monitor-interval=0.05", "--start-method=fork", "--run-path")
 """The flags of torchrun. With the last two, a worker is forked from the agent, which has imported torch."""
-RENDEZVOUS = "is_host=0,last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=2"
-"""The settings of torchrun's rendezvous, which accepts only whole seconds."""
+WAITING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=2"
+SHRINKING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=4,last_call_timeout=2"
+"""The settings of torchrun's rendezvous, in whole seconds, with a fixed or a variable number of nodes.
+
+An agent polls once per second and caches the result for another second. With shorter times in `SHRINKING`,
+live agents remove each other, and then train as separate jobs.
+"""
 CHECKPOINT_EVERY_S = 0.5
 """Young's optimal interval, sqrt(2 * stall * time between faults), for a stall of 4 ms and 30 s."""
 SHRINK_AFTER_S = 5.0
@@ -95,11 +100,12 @@ def torchft(schedule: Schedule, port: int, *, preloaded: bool) -> System:
 
 def torchrun(schedule: Schedule, port: int, *, period_ms: float) -> System:
     """Describe torch's DDP with checkpoints, with each replica as one node of an elastic torchrun job."""
-    least = schedule.groups - (schedule.return_after_s > SHRINK_AFTER_S)
+    shrinks = schedule.return_after_s > SHRINK_AFTER_S
+    least, rendezvous = (schedule.groups - 1, SHRINKING) if shrinks else (schedule.groups, WAITING)
     flags = [
         f"--nnodes={least}:{schedule.groups}",
         "--rdzv-backend=c10d",
-        f"--rdzv-conf={RENDEZVOUS}",
+        f"--rdzv-conf={rendezvous}",
         *AGENT,
     ]
     every = max(1, round(1e3 * CHECKPOINT_EVERY_S / max(period_ms, 10.0)))
