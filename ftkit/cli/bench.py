@@ -40,7 +40,7 @@ examples:
 All processes, including etcd, run on this machine. Report medians, and compare numbers only within one run.
 """
 
-SYSTEMS = ("ftkit", "ftkit-cold", "torchft", "torchft-preloaded", "torchrun")
+SYSTEMS = ("ftkit", "ftkit-cold", "torchft", "torchft-cold", "torchrun")
 """The systems that `ftkit bench goodput` can run."""
 
 
@@ -61,7 +61,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     lost = "kill the training process, or all processes of the group including its launcher (default process)"
     goodput.add_argument("--failure", choices=("process", "host"), default="process", help=lost)
-    compared = f"any of {', '.join(SYSTEMS)}; ftkit-cold has no standby (default: all)"
+    compared = f"any of {', '.join(SYSTEMS)}; a cold restart imports torch again (default: all)"
     goodput.add_argument("--systems", type=systems, default=SYSTEMS, metavar="NAME,...", help=compared)
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
 

@@ -167,7 +167,7 @@ def test_every_system_trains_and_recovers_from_a_kill(folder, tmp_path, failure)
         assert row["nats_per_byte"] < 3.5, "the untrained model has a loss of more than 5.5"
     assert rows["ftkit"]["absent_percent"] > 0 == rows["torchrun"]["absent_percent"]
     assert rows["torchrun"]["pause_s"] > found["return_after_s"]
-    assert "torchrun with checkpoints" in (tmp_path / "chart.svg").read_text()
+    assert "torchrun, preloaded imports" in (tmp_path / "chart.svg").read_text()
     assert not processes("environ", str(folder))
     assert not list(folder.glob("ftkit-*"))
 

@@ -48,8 +48,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     describe = {
         "ftkit": partial(systems.ftkit, standby=True),
         "ftkit-cold": partial(systems.ftkit, standby=False),
-        "torchft": partial(systems.torchft, preloaded=False),
-        "torchft-preloaded": partial(systems.torchft, preloaded=True),
+        "torchft": partial(systems.torchft, preloaded=True),
+        "torchft-cold": partial(systems.torchft, preloaded=False),
         "torchrun": partial(systems.torchrun, period_ms=args.period_ms),
     }
     notes: Row = {}
@@ -96,7 +96,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         "schedule": [asdict(kill) for kill in schedule.kills],
         "rows": rows,
         "unavoidable_loss_percent": _percent(schedule.unavoidable_loss),
-        "loss_over_torchft": _over_torchft(rows),
+        "ftkit_loss_over": _ftkit_loss_over(rows),
         "each": each,
     }
 
@@ -180,11 +180,11 @@ def _versions() -> dict[str, str]:
     return {name: found.version for name in wanted for found in importlib.metadata.distributions(name=name)}
 
 
-def _over_torchft(rows: list[Row]) -> dict[str, float]:
-    """Return each other system's loss divided by torchft's loss."""
+def _ftkit_loss_over(rows: list[Row]) -> dict[str, float]:
+    """Return ftkit's loss divided by each other system's loss."""
     losses = {row["system"]: row["loss_percent"] for row in rows if "error" not in row}
-    peer = losses.pop("torchft", 0.0)
-    return {name: round(loss / peer, 2) for name, loss in losses.items() if peer > 0}
+    own = losses.pop("ftkit", None)
+    return {name: round(own / loss, 2) for name, loss in losses.items() if own is not None and loss > 0}
 
 
 def _percent(fraction: float) -> float:

@@ -17,7 +17,7 @@ COLOURS = {
     "ftkit": "#2b7de9",
     "ftkit-cold": "#1b9e8f",
     "torchft": "#d9730d",
-    "torchft-preloaded": "#cf4d6f",
+    "torchft-cold": "#cf4d6f",
     "torchrun": "#a35ce0",
 }
 """The colour of each system. Like `GREY`, the colours are readable on both light and dark pages."""

@@ -18,8 +18,14 @@ FTKIT = {"lease_ttl": 2, "gather_window": 0}
 """The settings of ftkit that differ from the defaults. Both have the lowest values that ftkit accepts."""
 LIGHTHOUSE = {"min_replicas": 1, "heartbeat_timeout_ms": 100, "join_timeout_ms": 200, "quorum_tick_ms": 5}
 TORCHFT = {"heartbeat_interval_ms": 10, "gloo_timeout_s": 1, "use_async_quorum": True}
-AGENT = ("--max-restarts=1000000", "--monitor-interval=0.05", "--start-method=fork", "--run-path")
-"""The flags of torchrun. With the last two, a worker is forked from the agent, which has imported torch."""
+AGENT = ("--max-restarts=1000000", "--monitor-interval=0.05")
+FORKING = ("--start-method=fork", "--run-path")
+"""The flags with which torchrun forks each worker from its agent, so that the worker inherits the imports."""
+PRELOADED = f"torch._dynamo, {__package__}.workload"
+"""The modules that a forking agent imports in advance, which gives it the equivalent of ftkit's standby.
+
+Plain torchrun imports `torch._dynamo` when it logs its first failure. Only its later restarts are fast.
+"""
 WAITING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=2"
 SHRINKING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=4,last_call_timeout=2"
 """The settings of torchrun's rendezvous, in whole seconds, with a fixed or a variable number of nodes.
@@ -36,7 +42,6 @@ Shrinking and growing restart all ranks twice, so torchrun loses less by waiting
 """
 
 _HERE = Path(__file__).parent
-_TORCHRUN = ("-m", "torch.distributed.run")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +71,7 @@ def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
         return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *script]
 
     return System(
-        label="ftkit with a standby" if standby else "ftkit without a standby",
+        label="ftkit, standby" if standby else "ftkit, cold restart",
         settings={"launch": " ".join(flags)},
         coordinator=None,
         replica=replica,
@@ -77,21 +82,18 @@ def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
 def torchft(schedule: Schedule, port: int, *, preloaded: bool) -> System:
     """Describe torchft, with each replica under its own torchrun agent.
 
-    With `preloaded`, the agent imports everything before it forks a worker. Neither torchft nor torchrun has
-    such an option. It gives torchft the equivalent of ftkit's standby.
+    Without `preloaded`, each restart is a new Python process, as with torchrun's default flags.
     """
-    modules = f"torch._dynamo, torchft, {__package__}.workload"
-    preloading = ("-c", f"import {modules}; from torch.distributed.run import main; main()")
+    modules, restarts = (f"{PRELOADED}, torchft", (*AGENT, *FORKING)) if preloaded else ("", AGENT)
 
     def replica(index: int, workload: Row) -> list[str]:
         store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]
         flags = write_flags(**workload, **TORCHFT, port=port, groups=schedule.groups)
-        agent = [*(preloading if preloaded else _TORCHRUN), *store, *AGENT]
-        return [sys.executable, *agent, str(_HERE / "with_torchft.py"), flags]
+        return [*_agent(modules), *store, *restarts, str(_HERE / "with_torchft.py"), flags]
 
-    settings = {"lighthouse": LIGHTHOUSE, "manager": TORCHFT, "torchrun": " ".join(AGENT)}
+    settings = {"lighthouse": LIGHTHOUSE, "manager": TORCHFT, "torchrun": " ".join(restarts)}
     return System(
-        label="torchft with preloaded imports" if preloaded else "torchft",
+        label="torchft, preloaded imports" if preloaded else "torchft, cold restart",
         settings={**settings, "preloaded": modules} if preloaded else settings,
         coordinator=_coordinator(port, LIGHTHOUSE),
         replica=replica,
@@ -115,15 +117,21 @@ def torchrun(schedule: Schedule, port: int, *, period_ms: float) -> System:
         script = [str(_HERE / "with_torchrun.py"), write_flags(**workload, checkpoint_every_steps=every)]
         # With the agents' shared store, restarted workers would read the addresses of their predecessors.
         own_store = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"]
-        return [*own_store, sys.executable, *_TORCHRUN, *place, *flags, *script]
+        return [*own_store, *_agent(PRELOADED), *place, *flags, *FORKING, *script]
 
     saving = f"every {every} steps, with torch.save in a background thread and without fsync"
     return System(
-        label="torchrun with checkpoints",
-        settings={"torchrun": " ".join(flags), "checkpoints": saving},
+        label="torchrun, preloaded imports",
+        settings={"torchrun": " ".join([*flags, *FORKING]), "preloaded": PRELOADED, "checkpoints": saving},
         coordinator=_coordinator(port, None),
         replica=replica,
     )
+
+
+def _agent(modules: str) -> list[str]:
+    """Return the command that runs torchrun after it has imported the comma-separated modules."""
+    imports = f"import {modules}; " if modules else ""
+    return [sys.executable, "-c", f"{imports}from torch.distributed.run import main; main()"]
 
 
 def _coordinator(port: int, lighthouse: Row | None) -> list[str]:
