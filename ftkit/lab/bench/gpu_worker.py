@@ -30,7 +30,7 @@ from ftkit.lab.bench.trainer import ftkit_stepper, place_of_rank
 from ftkit.lab.journal import write
 from ftkit.runtime.connections import Connections
 
-_ARRIVE_S = 0.2
+_ARRIVE_S = 1.0
 """The seconds that a dying replica gives its peers to begin their wait for it."""
 
 _GRADIENT_BYTES = 2**15
