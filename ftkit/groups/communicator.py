@@ -84,14 +84,18 @@ class Communicator:
             if self.abort_begun:
                 return False
             with torch.cuda.device(self._gpu):  # Another thread would otherwise create a context on GPU 0.
+                self._check_health()  # The older class would log the error with a C++ stack trace.
                 ended = work.is_completed()
-                if self.handle is not None:
-                    libnccl.check_health(self.handle)
                 if ended:
+                    self._check_health()  # A kernel may also end because of an error.
                     self._confirm(work)
                 return ended
         finally:
             self._calling.release()
+
+    def _check_health(self) -> None:
+        if self.handle is not None:
+            libnccl.check_health(self.handle)
 
     def _confirm(self, work: Work) -> None:
         try:

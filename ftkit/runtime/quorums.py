@@ -224,11 +224,13 @@ class Quorums:
         quorum, why = self.rank.quorum, self.rank.error
         if quorum is None or not why:
             return
+        # Other ranks of this group may be in a collective that still works. NCCL does not tell the peers of
+        # an abort and needs up to half a second for it, so the peers must not start theirs only afterwards.
+        if self.connections.group_votes is not None or not self.connections.data.takes_host_tensors:
+            self._keeper.send(ev.Failed(quorum.id, why, self.rank.has_waited))
         self.healer.abort(quorum.id)
         self.connections.abort(why)
         self.record("aborted")
-        if self.connections.group_votes is not None:  # other ranks may be in a collective that still works
-            self._keeper.send(ev.Failed(quorum.id, why, self.rank.has_waited))
 
     def leave(self, why: str, *, asked: bool = True) -> None:
         """Notify the keeper that this group is leaving the job, and stop waiting for other members.
