@@ -66,6 +66,8 @@ class Line(msgspec.Struct, kw_only=True):
     sha256: str = ""
     kind: str = ""
     bytes: int = 0
+    bytes_over_group: int = 0
+    """The bytes of a heal that came over the process group instead of HTTP."""
     seconds: float = 0.0
     learnt: float = 0.0
     """The number of optimizer steps that have gone into this replica's own model.

@@ -161,13 +161,13 @@ def _steps_and_kill(job: LocalJob, steps: int, *, counts_syncs: bool) -> Row:
     if counts_syncs:
         row["host_syncs"] = gpu_faults.ask(job, job.names[0], "syncs")
     result = trial(job, job.names[-1], "backward")
-    healed, rate = gpu_faults.heal_of(job)
+    heal, rate = gpu_faults.heal_of(job)
     return {
         **row,
         "pause_ms": round(1e3 * max(result["pause_s"]), 1),
         "failed_steps": result["failed_steps"],
         "rejoin_s": round(result["rejoin_s"], 2),
-        "healed_mib": round(healed / 2**20, 1),
+        "healed_mib": round(heal.bytes / 2**20, 1),
         "heal_gb_s": rate,
     }
 

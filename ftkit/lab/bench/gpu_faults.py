@@ -12,27 +12,24 @@ from ftkit.errors import FtkitError
 from ftkit.lab.bench.figures import Row
 from ftkit.lab.bench.recovery import failed_steps, trial, wait_commits
 from ftkit.lab.job import LocalJob
+from ftkit.lab.journal import Line
 from ftkit.lab.oracle.survivors import pauses
 
 
 def ask(job: LocalJob, name: str, request: str) -> float:
     """Make a request of the running replica `name`, and return the number that the replica answers."""
+    answer = job.setup.folder / f"{name}.{request}.answer"
     (job.setup.folder / f"{name}.{request}").touch()
-    job.wait_for(lambda: _answer(job, name, request) is not None, f"{name} to answer the request {request!r}")
-    return _answer(job, name, request) or 0.0
+    job.wait_for(answer.exists, f"{name} to answer the request {request!r}")
+    return float(answer.read_text())
 
 
-def _answer(job: LocalJob, name: str, request: str) -> float | None:
-    path = job.setup.folder / f"{name}.{request}.answer"
-    return float(path.read_text()) if path.exists() else None
-
-
-def heal_of(job: LocalJob) -> tuple[int, float]:
-    """Return the bytes of the victim's latest heal, and their rate in GB/s."""
+def heal_of(job: LocalJob) -> tuple[Line, float]:
+    """Return the event of the victim's latest heal, and the rate of that heal in GB/s."""
     heals = [line for line in job.history.lines(job.names[-1], "event") if line.kind == "healed"]
     if not heals:
         raise FtkitError("the restarted group received no state")
-    return heals[-1].bytes, round(heals[-1].bytes / 1e9 / max(heals[-1].seconds, 1e-9), 2)
+    return heals[-1], round(heals[-1].bytes / 1e9 / max(heals[-1].seconds, 1e-9), 2)
 
 
 def planned_change(job: LocalJob) -> list[Row]:
@@ -72,10 +69,9 @@ def network_error(job: LocalJob) -> list[Row]:
 def heal_over_group(job: LocalJob) -> list[Row]:
     """Restart the victim in a job with `transport="pg"`, and measure its heal."""
     result = trial(job, job.names[-1], "kill")
-    size, rate = heal_of(job)
-    received = _answer(job, job.names[-1], "received") or 0.0
-    if received < size:
-        raise FtkitError(f"only {received:.0f} of the state's {size} bytes came over the process group")
+    heal, rate = heal_of(job)
+    if heal.bytes_over_group < heal.bytes:
+        raise FtkitError("the heal over the process group failed, and the state was sent over HTTP")
     row = _row("join with transport=pg", result["join_pause_s"], result["join_failed_steps"])
     return [{**row, "heal_gb_s": rate}]
 

@@ -21,7 +21,6 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore
 
-from ftkit.groups.base import ProcessGroup
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.sockets import borrow
 from ftkit.lab.bench.figures import bytes_sent_by_socket, read_flags
@@ -63,10 +62,9 @@ class Requests:
 
     def answer(self, name: str, number: float) -> None:
         """Store a measured number for the benchmark."""
-        if self._is_first_rank:
-            path = self._journal.parent / f"{self._replica}.{name}.new"
-            path.write_text(str(number))
-            path.replace(path.with_suffix(".answer"))
+        path = self._journal.parent / f"{self._replica}.{name}.new"
+        path.write_text(str(number))
+        path.replace(path.with_suffix(".answer"))
 
 
 def die_in_init(requests: Requests) -> None:
@@ -94,19 +92,6 @@ def die_before_first_bucket(requests: Requests) -> None:
         return reduce(connections, *args, **options)
 
     Connections.reduce = patched  # type: ignore[method-assign,assignment]
-
-
-def count_received_bytes(requests: Requests) -> None:
-    """Count the bytes that arrive through the process group, to reveal a heal that fell back to HTTP."""
-    recv, total = ProcessGroup.recv, 0
-
-    def patched(group: ProcessGroup, tensors: Any, *args: Any, **options: Any) -> dist.Work:
-        nonlocal total
-        total += sum(t.nbytes for t in ([tensors] if isinstance(tensors, torch.Tensor) else tensors))
-        requests.answer("received", total)
-        return recv(group, tensors, *args, **options)
-
-    ProcessGroup.recv = patched  # type: ignore[method-assign,assignment]
 
 
 def break_network(requests: Requests, step: Callable[[], None], device: torch.device) -> None:
@@ -155,7 +140,6 @@ def main(args: Any) -> None:
         die_in_init(requests)
     if requests.take("first-bucket"):
         die_before_first_bucket(requests)
-    count_received_bytes(requests)
     step = ftkit_stepper(args, device)
     while True:
         step()
