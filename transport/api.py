@@ -1,7 +1,8 @@
 """Define the interface of a transport, which publishes and fetches states.
 
-A process that publishes a state is a source, and a process that fetches it is a joiner. A version is an
-opaque string that names one state. The caller chooses the sources, and all of them must hold identical data.
+A process that publishes a state is called a source. A process that fetches the state is called a joiner. A
+version is an arbitrary string that names one state. The caller chooses the sources to fetch from, and all of
+them must hold identical data.
 """
 
 from __future__ import annotations
@@ -45,12 +46,12 @@ class Progress:
     elapsed_s: float
     """The number of seconds since this fetch first found a source that has the state."""
     bytes_kept: int = 0
-    """The part of `bytes_done` that was already present and did not have to be fetched."""
+    """How many of the `bytes_done` bytes the destination already held, so that they were not downloaded."""
     rate: float = 0.0
     """The recent transfer rate in bytes per second. In the final report, the average over the fetch."""
     sources: tuple[SourceProgress, ...] = ()
     bytes_over_group: int = 0
-    """The part of `bytes_done` that came over a process group. It is 0 after a fallback to HTTP."""
+    """How many of the `bytes_done` bytes came over a process group. It is 0 after a fallback to HTTP."""
 
 
 class Transport(Protocol):
@@ -95,11 +96,12 @@ class Transport(Protocol):
         lacks, such as optimizer state that has not been created yet, are allocated. After any error except
         `StateMismatch`, the tensors of `into` may be partly overwritten.
 
-        `joiners` lists the addresses of all processes that fetch this version at the same time, including
-        this one, in the same order everywhere. The joiners serve verified chunks to each other, so the
-        sources send each byte about once. After the fetch, a joiner keeps serving from the memory of `into`
-        until `withdraw`. With `reuse`, tensors that `into` already holds are recognized by their checksums
-        and are not fetched.
+        Several processes that fetch the same version at once can share the work, so that the sources send
+        each byte about once. To enable that, pass their addresses as `joiners`, including this process's
+        address. Every process must pass the same list. After the fetch, the others keep reading from the
+        memory of `into` until `withdraw` is called.
+
+        With `reuse`, tensors that `into` already holds are recognized by their checksums and are not fetched.
         """
         ...
 

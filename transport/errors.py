@@ -49,7 +49,7 @@ class SourceError(TransportError):
 
 
 class VersionMismatch(SourceError):
-    """A source serves a different version than the requested one, or a different layout of that version."""
+    """A source serves another version than the requested one, or arranges its bytes differently."""
 
     latest = ""
     """The version that the source serves."""

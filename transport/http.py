@@ -42,7 +42,10 @@ from transport.threadpool import ThreadPool
 
 _WILDCARDS = ("", "0.0.0.0", "::")
 _READY_THREADS = 4
-"""The number of threads that both sides of an offer start early, for the short fetch that follows it."""
+"""The number of threads to start in advance when `offer` or `fetch_offer` is called.
+
+A short, urgent fetch usually follows, and should not have to wait for new threads.
+"""
 
 
 class HTTPTransport(DeprecatedHTTPNames):
@@ -104,7 +107,10 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._board = Board()
         self.offer({})
         self.known: Known | None = None
-        """An optional source of tensors' checksums, which saves hashing them when a fetch has `reuse`."""
+        """An optional function that looks up cached checksums of tensors.
+
+        A fetch with `reuse` then does not have to hash those tensors.
+        """
         self._spare: torch.Tensor | None = None
         """A buffer that is left over from the last `publish(..., snapshot=True)`.
 
@@ -158,7 +164,7 @@ class HTTPTransport(DeprecatedHTTPNames):
     def offer(self, tensors: Mapping[str, Offered]) -> None:
         """Let peers copy these tensors with `fetch_offer` while this process keeps using them.
 
-        The offer replaces the previous offer, and is independent of `publish` and `withdraw`.
+        Each call replaces the tensors of the previous call. `publish` and `withdraw` do not affect them.
         """
         self._board.offer = publication_of(tensors, self._chunk_bytes)
         if tensors:
@@ -212,17 +218,17 @@ class HTTPTransport(DeprecatedHTTPNames):
     def withdraw(self, *, keep: bool = True) -> None:
         """Stop publishing the state, and wait until no peer is reading its tensors.
 
-        This method does not wait for unfinished fetches. The data that they still need is copied, and they
-        continue from the copy. With `keep=False`, they are disconnected instead. Calling this method again
-        has no effect.
+        A peer may be in the middle of a download. This method then copies the data that the peer still needs,
+        and the download continues from the copy. With `keep=False`, the peer is disconnected instead. Calling
+        this method again has no effect.
         """
         self._withdraw(whole=True, keep=keep)
 
     def _withdraw(self, *, whole: bool, keep: bool = True) -> None:
         """Stop serving data to other processes.
 
-        After a fetch with `joiners`, this process keeps serving the downloaded chunks. That always stops. If
-        `whole` is true, the state that was passed to `publish` is withdrawn as well.
+        This always stops serving the chunks that this process has downloaded and is sharing with other
+        downloaders. If `whole` is true, it also withdraws the state that was passed to `publish`.
         """
         for publication in self._board.retire(whole=whole):
             may_linger = keep and self._linger_s > 0 and not self._closed and publication.whole
@@ -244,12 +250,14 @@ class HTTPTransport(DeprecatedHTTPNames):
         joiners: Sequence[str] = (),
         reuse: bool = False,
     ) -> object:
-        """Receive a state in place into the tensors of `into`, and return the whole state.
+        """Download a state from `sources` directly into the tensors of `into`, and return the whole state.
 
-        The fetch waits for a source that has not published anything yet, but gives up on a source that has
-        published a different version. `joiners` lists the processes that fetch the same version at the same
-        time. If it is given, those processes can keep reading the fetched data from this process until
-        `withdraw` is called.
+        If a source has not published anything yet, the call waits for it. A source that has published a
+        different version is not used.
+
+        Several processes that download the same version at once can get parts of it from each other. To
+        enable that, pass all of their addresses as `joiners`. The others may then read from the tensors of
+        `into`, even after this call returns, until you call `withdraw`.
         """
         fetch = Fetch(
             sources,
@@ -313,13 +321,16 @@ class HTTPTransport(DeprecatedHTTPNames):
         before_write: Callable[[], None] = lambda: None,
         unless: str = "",
     ) -> tuple[str, list[str]]:
-        """Copy the tensors that a source offers into the flat uint8 tensors of the same name and size.
+        """Download the tensors that a source has passed to `offer`, while the source keeps using them.
 
-        Only pieces that differ are sent, and `before_write` is called first if there are any. The source may
-        change its tensors at any time, so the copy only saves work for a later `fetch` with `reuse`.
+        Each tensor is written to the flat uint8 tensor of the same name and size in `into`. Only the parts
+        that differ are sent. If there are any, `before_write` is called first.
 
-        Return the id of the offer, and the names of the tensors that are now equal. Nothing is compared or
-        copied if the id is `unless`.
+        The source may change its tensors at any time, so the copy may be outdated. Its purpose is to leave
+        less data for a later `fetch` with `reuse`.
+
+        Return the id of the source's offer, and the names of the tensors that now match. To skip an offer
+        that was already copied, pass its id as `unless`.
         """
         self._pool.reserve(_READY_THREADS)
         fetch = OfferFetch(
@@ -346,7 +357,7 @@ class HTTPTransport(DeprecatedHTTPNames):
         )
 
     def _run(self, fetch: Fetch | ShardedFetch) -> object:
-        """Run a fetch and return its result, registering the fetch so that `abort` can stop it."""
+        """Run a fetch and return its result. While it runs, `abort` can stop it."""
         with self._lock:
             if self._closed:
                 raise TransportError("this transport is closed")

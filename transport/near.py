@@ -1,9 +1,10 @@
 """Let a fetching process (a joiner) read a source's memory directly when both run on the same host.
 
-With each range request, the joiner signals that it accepts memory addresses. A source on the same host then
-responds with the addresses of the bytes instead of the bytes. The joiner reads the bytes with
-`process_vm_readv`, which the kernel allows between processes of the same user, so each byte is copied only
-once. The source keeps the memory unchanged until the joiner sends an empty line or the connection closes.
+In each request, the joiner says that it can read memory directly. A source on the same host then responds
+with memory addresses instead of data. The joiner reads the data with `process_vm_readv`, so each byte is
+copied only once. The kernel allows that between processes of the same user.
+
+The source keeps the memory unchanged until the joiner sends an empty line or the connection closes.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ it has reached the right process.
 """
 
 Piece = tuple[int, int]
-"""An address and a number of bytes."""
+"""A range of memory, as (address, number of bytes)."""
 
 
 def place_of(views: Iterable[memoryview]) -> bytes | None:
@@ -116,7 +117,7 @@ class NearLink(Link):
     """The parts of the source's memory that remain to be read."""
 
     def request(self, method: str, path: str, headers: dict[str, str], *, patience_s: float = 0.0) -> Reply:
-        """Send a request, and accept memory addresses in place of the response body."""
+        """Send a request that allows the source to reply with memory addresses instead of data."""
         if not self._asks or "Range" not in headers:
             return super().request(method, path, headers, patience_s=patience_s)
         reply = super().request(method, path, headers | {MEMORY: "1"}, patience_s=patience_s)
@@ -140,7 +141,7 @@ class NearLink(Link):
         return Reply(reply.status, reply.headers, sum(n for _, n in pieces))
 
     def read_into(self, views: Sequence[memoryview]) -> int:
-        """Receive at least one byte into the views, in order, and return the number of bytes."""
+        """Fill the buffers `views` in order, and return the number of bytes read (at least one)."""
         if not self._pieces:
             return super().read_into(views)
         try:

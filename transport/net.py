@@ -240,7 +240,7 @@ class Connection:
     """
 
     def __init__(self, sock: socket.socket) -> None:
-        """Wrap a connected socket; see `connect`."""
+        """Wrap a socket that is already connected. Use `connect` to open a new connection."""
         self.sock = sock
         self._inbox = bytearray()
         self._sending = threading.Lock()
@@ -432,7 +432,7 @@ class Server:
             self._hang_up(oldest, "the client did not authenticate in time")
 
     def take(self, peer: Peer) -> socket.socket:
-        """Stop handling a peer's connection without closing it, and hand its socket to the caller."""
+        """Remove a client from the server, and return its open socket for the caller to use."""
         with self.lock:
             self._selector.unregister(peer.sock)
         return peer.sock

@@ -3,9 +3,9 @@
 `Thread.start` blocks until the new thread runs, which takes about a millisecond on a busy CPU. Waking an idle
 thread does not block the caller.
 
-`concurrent.futures` is not suitable, because it could hang at exit. The interpreter joins the threads of an
-executor before it runs the `atexit` handlers, and it is those handlers (such as a `Manager`'s) that stop the
-tasks.
+`concurrent.futures` is not suitable, because it could hang at exit. Long-running tasks are stopped by
+`atexit` handlers, such as a `Manager`'s. Python, however, waits for an executor's threads before it runs
+those handlers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hold the data that the threads of one fetch share: the sources, the chunk ledger and the outcome.
+"""Hold the state that the threads of one fetch share: the sources, the missing chunks and the result.
 
 This module decides when to stop using a source, and whether a received chunk is accepted or fetched again. It
 opens no connections itself. The condition variable `FetchContext.changed` guards all fields.
@@ -68,10 +68,9 @@ class Source:
     busy_s: float = 0.0
     resume_at: float = 0.0
     peer: Peer | None = None
-    """The download progress of this source, if the source has not got the whole state itself.
+    """How far this source has got with its own download, or None if it has the whole state.
 
-    Processes that download the same state can serve verified chunks to each other. The value is None for an
-    ordinary source.
+    A process that is still downloading can act as a source for the chunks that it has verified.
     """
 
     def received(self, nbytes: int) -> None:
@@ -114,7 +113,7 @@ class Settings:
     to_device: bool = False
     """Whether `stream` can write to device memory directly."""
     known: Known | None = None
-    """An optional source of checksums for the destination's tensors, which saves hashing them."""
+    """An optional function that looks up cached checksums of the local tensors, so they need no hashing."""
     paced: bool = False
     """Whether to download from other hosts on one connection and in short bursts; see `paced.py`."""
     report_chunks: bool = False
@@ -154,11 +153,14 @@ class FetchContext:
         get the chunk from here.
         """
         self.manifest: Manifest | None = None
-        """The description of the data to fetch, which is the whole state, `part` or `selection`."""
+        """The description of the data to download.
+
+        It describes `part` or `selection` if one of them is set, and otherwise the whole state.
+        """
         self.etag = ""
-        """The layout hash of the whole state. All sources must have the same."""
+        """A hash of how the state's bytes are arranged. All sources must report the same hash."""
         self.part: Part | None = None
-        """The pieces to fetch, if the destination already holds the others."""
+        """The parts of the state that must be downloaded, if the local tensors already hold the rest."""
         self.reference: Source | None = None
         """The source that described the state to this process, by sending the manifest.
 
@@ -188,11 +190,11 @@ class FetchContext:
         self.bytes_done = 0
         """The number of bytes that are verified and in the destination, whether received or reused."""
         self.bytes_kept = 0
-        """The part of `bytes_done` that was already in the destination before the fetch."""
+        """How many of the `bytes_done` bytes the destination already held before the fetch."""
         self.bytes_skipped = 0
-        """The number of bytes that were left out of `part`, because the destination already holds them."""
+        """The number of bytes that are not requested at all, because the destination already holds them."""
         self.bytes_over_group = 0
-        """The part of `bytes_done` that came over a process group. It is reset if that transfer fails."""
+        """How many of the `bytes_done` bytes came over a process group; 0 if that transfer failed."""
         self.failure: BaseException | None = None
         self.over = False
         self._idle_links: dict[str, Link] = {}
@@ -213,7 +215,10 @@ class FetchContext:
         return self.manifest, self.ledger, self.destination
 
     def route(self, name: str, query: str = "") -> str:
-        """Return the path and query with which to ask a source about the data to fetch."""
+        """Return the URL path and query for a request to a source.
+
+        If only part of the state is being downloaded, the query names that part.
+        """
         if self.part is not None:
             query = f"{query}&part={self.part.choice}".lstrip("&")
         return f"{name}?{query}" if query else name
@@ -327,11 +332,11 @@ class FetchContext:
         return link
 
     def take_link(self, source: Source) -> Link:
-        """Return the connection to a source that `keep_link` has stored, or else a new connection."""
+        """Return a connection to a source, reusing an idle connection if there is one."""
         return self._idle_links.pop(source.address, None) or self.new_link(source)
 
     def keep_link(self, source: Source, link: Link) -> None:
-        """Store the idle connection that `take_link` returned, so that the next request need not connect."""
+        """Keep a connection from `take_link` open, so that the next request to the source can reuse it."""
         self._idle_links[source.address] = link
 
     def drop_link(self, link: Link) -> None:

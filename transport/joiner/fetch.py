@@ -53,20 +53,27 @@ logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 0.1
 MIN_SHARE: Final = 2
-"""The number of chunks per process that a state must have for downloading processes to cooperate.
+"""The minimum number of chunks per process at which downloading processes share the work.
 
 Processes that download the same state can pass chunks to each other. For a small state, that is not worth the
 overhead. Each process then downloads everything from the sources.
 """
 MIN_COMPARED: Final = 256 << 10
-"""The size in bytes below which a state is fetched without a comparison, which would take longer."""
-MIN_PRESENT: Final = 0.02
-"""The share of a state that the destination must already hold for that share to be left out.
+"""The minimum state size, in bytes, at which the receiver checks which parts it already has.
 
-Joiners can serve each other only if they fetch the same pieces, so a few equal tensors are ignored.
+A smaller state is faster to download than to compare.
+"""
+MIN_PRESENT: Final = 0.02
+"""The minimum fraction of a state that the receiver must already have for those parts to be skipped.
+
+Below this fraction, the whole state is downloaded. Receivers can pass data to each other only if they all
+download the same parts, which is worth more than skipping a few tensors.
 """
 DEVICE_SPARE: Final = 256 << 20
-"""The bytes of device memory that a fetch over NCCL may use for tensors that it cannot receive in place."""
+"""The maximum GPU memory, in bytes, for temporary buffers during a fetch over NCCL.
+
+A tensor needs such a buffer if it cannot be received in place.
+"""
 
 Memories = Sequence[torch.Tensor | None]
 
@@ -124,7 +131,11 @@ class Fetch:
             self._receive(destination)
 
     def _receive_missing(self, destination: Destination) -> bool:
-        """Receive only the pieces that the destination lacks. Return False if it holds too few to bother."""
+        """Download only the parts of the state that the destination does not have yet.
+
+        Return False, without downloading, if that would save too little. The caller then downloads
+        everything.
+        """
         manifest = destination.manifest
         if manifest.size < MIN_COMPARED:
             return False

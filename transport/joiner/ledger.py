@@ -39,7 +39,8 @@ class Ledger:
     """The checklist of a download, with one entry per fixed-size chunk of the state.
 
     It records whether each chunk is missing, has arrived, or is verified. Download threads take their next
-    work from this list. Chunks are handed out in order from chunk `first`, wrapping around at the end.
+    work from this list. Chunks are assigned in order, starting at the index `first` and wrapping around at
+    the end.
     """
 
     def __init__(self, size: int, chunk: int, *, first: int = 0) -> None:
@@ -123,7 +124,7 @@ class Ledger:
         return self._compare(number)
 
     def expected(self, number: int) -> bytes | None:
-        """Return the expected digest of a chunk, or None if it is not known yet."""
+        """Return the expected checksum of a chunk, or None if it is not known yet."""
         return self._expected[number]
 
     def expect(self, number: int, digest: bytes) -> bool | None:
@@ -147,7 +148,7 @@ class Ledger:
         self.open[number], self.verified[number] = False, True
 
     def reject(self, number: int) -> str:
-        """Schedule a chunk with a wrong digest to be fetched again, and return the source that sent it."""
+        """Mark a chunk with a wrong checksum for another download, and return the source that sent it."""
         self._digests[number] = None
         self._open(number, frozenset([self._suppliers[number]]))
         return self._suppliers[number]

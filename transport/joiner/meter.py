@@ -30,15 +30,15 @@ class Meter:
 
     @property
     def next_look(self) -> float:
-        """Return the time at which `look` next updates the rates."""
+        """Return the time at which the transfer rates are next due to be updated."""
         return self._at + WINDOW_S
 
     def look(self, now: float, floor: float) -> list[tuple[str, float]]:
         """Update the transfer rates if an update is due, and return the sources that are too slow.
 
-        A source is too slow if it sent less than `floor` bytes per second. It must have been sending at both
-        the start and the end of the measurement. The result lists `(address, rate)` pairs. Each source is
-        reported at most once per fetch.
+        A source is too slow if it sent less than `floor` bytes per second. Only sources that were sending at
+        both the start and the end of the measurement are checked. The result lists `(address, rate)` pairs.
+        Each source is reported at most once per fetch.
         """
         if now < self.next_look:
             return []

@@ -71,8 +71,8 @@ class OfferFetch(Fetch):
     def _raise_if_hopeless(self) -> None:
         """Raise an error if the download should be abandoned.
 
-        In addition to the checks of the base class, this method gives up as soon as the peer has stalled
-        once. The download only saves time later, so it is not worth waiting for.
+        Besides the checks of the base class, a single stall of the peer ends the download. This download is
+        only an optimization, so it is not worth waiting for a slow peer.
         """
         super()._raise_if_hopeless()
         (source,) = self.sources

@@ -68,7 +68,7 @@ class Comparison:
         self._known = cache(lambda block: known and known(self._memory(block), self._chunk))
 
     def run(self) -> list[bool]:
-        """Return for each piece whether the local memory already has the source's content."""
+        """Return one boolean per piece of the state: True if the local tensors already hold that piece."""
         pieces = self._pieces
         if len(pieces) > MAX_PIECES:
             return [False] * len(pieces)

@@ -1,7 +1,7 @@
-"""Receive extents (runs of chunks) from one source over one connection into the destination.
+"""Download ranges of chunks from one source over one connection, and write them to the local tensors.
 
-This module decides when an extent is so slow that another source should take it over. `worker.py` handles
-errors.
+This module also decides when a request is so slow that another source should send the rest. `worker.py`
+handles errors.
 """
 
 from __future__ import annotations

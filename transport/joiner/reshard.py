@@ -63,11 +63,14 @@ class Selection:
         return rows.dump(result)
 
     def rows_of(self, piece: Piece) -> Rows:
-        """Return the bytes of the source's state that make up a piece of this selection."""
+        """Return where one piece of the requested tensor slices lies in the source's data."""
         return self.items[piece.block].part(piece.low, piece.high)
 
     def narrow(self, part: Part) -> Selection:
-        """Return the selection of only these pieces. The caller provides the memory to receive them into."""
+        """Return a smaller selection that contains only the given pieces.
+
+        The caller must provide the memory that receives them.
+        """
         manifest = part.manifest
         chunk = _chunk(manifest.blocks, manifest.size)
         narrowed = replace(manifest, etag=self.manifest.etag, chunk=chunk)

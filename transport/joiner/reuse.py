@@ -1,7 +1,7 @@
-"""Find the chunks that have arrived intact before a transfer over a process group failed.
+"""Find the chunks that arrived intact before a transfer over a process group failed.
 
-This module hashes the destination's memory chunk by chunk and compares the hashes with the source's
-checksums. Only the other chunks are then fetched over HTTP.
+This module hashes the local memory chunk by chunk, and compares the hashes with the source's checksums. Only
+the chunks that do not match are then downloaded over HTTP.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Reuse:
         self._context, self._check = context, check
 
     def run(self, arrived: int) -> None:
-        """Compare the chunks within the first `arrived` bytes, and record the matching ones in the ledger."""
+        """Check the chunks in the first `arrived` bytes, and mark those with a correct checksum as done."""
         try:
             self._run(arrived)
         except Over:

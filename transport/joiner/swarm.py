@@ -1,8 +1,9 @@
 """Decide which chunks a joiner requests from the sources, and which it expects from other joiners.
 
-A swarm is a set of joiners that fetch the same version. Each of its K joiners owns one K-th of the chunks. A
-joiner fetches its own chunks from the sources and all other chunks from their owners, so the sources send
-each byte about once. The chunks of a joiner that is gone, late or slow are divided among the other joiners.
+A joiner is a process that downloads a state. A swarm is a set of joiners that download the same version. With
+K joiners, each is responsible for 1/K of the chunks. It gets those chunks from the sources, and all other
+chunks from the other joiners. The sources therefore send each byte about once. If a joiner is gone, late or
+slow, its chunks are divided among the others.
 
 This module uses no sockets and no locks (the caller holds a lock), and takes the time as an argument.
 """
@@ -29,10 +30,10 @@ After that time, the remaining processes take over its share of the download. On
 longer: it is at least the time to transfer four chunks.
 """
 SLOWER: Final = 4
-"""The slowdown factor at which this process stops downloading from another downloading process.
+"""How many times slower than the sources a peer may be before this process stops downloading from it.
 
-Such processes pass chunks to each other to relieve the sources. If one is more than this many times slower
-than the sources, the sources are asked instead.
+A peer is another process that is downloading the same state. Peers pass chunks to each other to reduce the
+load on the sources.
 """
 
 
@@ -63,8 +64,8 @@ def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
     """Return the processes with which this process shares the work of a download.
 
     `joiners` lists the addresses of all downloading processes, and `own` is this process's address. The list
-    is split into sets of at most `MAX_SWARM`. The result is the set that contains `own`, and the index of
-    `own` in that set. If `own` is not listed, it forms a set of its own.
+    is split into groups of at most `MAX_SWARM`. Return the group that contains `own`, and the index of `own`
+    in it. If `own` is not listed, the group contains only `own`.
     """
     everyone = list(dict.fromkeys(joiners))
     if own not in everyone:
@@ -114,8 +115,8 @@ class Swarm:
     def _slow(peer: Peer, open_chunks: Mask, chunk_s: float) -> bool:
         """Return whether `peer`, another downloading process, is too slow to download from.
 
-        The test uses the chunks in `open_chunks` that `peer` has. `peer` is too slow if the original sources
-        would send those chunks much faster.
+        `open_chunks` marks the chunks that are still needed, and `peer` has some of them. `peer` is too slow
+        if the original sources could send those chunks much faster.
         """
         count = int((peer.have & open_chunks).sum())
         return bool(chunk_s) and count * peer.chunk_s > SLOWER * count * chunk_s + PATIENCE_S

@@ -39,10 +39,10 @@ MAX_LOST: Final = 3
 The count is reset whenever the source delivers a complete chunk.
 """
 WATCH_S: Final = 0.01
-"""The pause in seconds between two questions about another process's download progress.
+"""How long to pause between two requests for a peer's download progress, in seconds per peer.
 
-Processes that download the same state ask each other which chunks they have. The pause is multiplied by the
-number of other processes. The process that is asked delays its answer until it has new chunks.
+Processes that download the same state ask each other which chunks they have. With more peers, the pause is
+longer. A peer delays its answer until it has new chunks.
 """
 VERSION_GRACE_S: Final = 0.5
 """How many seconds a source may offer the wrong version before it is dropped.
@@ -143,8 +143,8 @@ class Worker:
     def _is_news(self) -> bool:
         """Return whether a connection failure counts as a new failure of the source.
 
-        One outage can break several connections at once, and should count only once. The first failure pauses
-        the source. Further failures during that pause are not counted.
+        One outage can break several connections at once, but should count only once. After the first failure,
+        the source gets no requests for a while. Further failures during that time are not counted.
         """
         return time.monotonic() >= self.source.resume_at
 
@@ -161,8 +161,8 @@ class Worker:
     def _wait_turn(self) -> None:
         """Wait briefly before the first request to this source.
 
-        Sources are contacted in list order, so the earlier ones get a head start. They may deliver all of a
-        small state. This source is then never contacted.
+        Sources are contacted in list order, with a short delay between them. If the earlier sources deliver
+        the whole state during the delay, this source is never contacted.
         """
         until = self.context.started + HEDGE_S * self.source.turn
         with self.context.changed:
@@ -170,7 +170,7 @@ class Worker:
                 self.context.wait(left)
 
     def _is_needed(self) -> bool:
-        """Return whether enough data is missing to give this source a share of it."""
+        """Return whether the download has enough chunks for this source to be used as well."""
         ledger = self.context.ledger
         return ledger is not None and self.source.turn < ledger.num_chunks
 

@@ -31,8 +31,8 @@ PIECE: Final = 8 << 20
 LIVE_S: Final = 0.004
 """How many seconds one socket send may block while it reads from the published tensors.
 
-`withdraw` must wait for that send before the tensors may change. A slow client therefore usually delays
-`withdraw` by this time, and at most by twice this time.
+The tensors must not change during a send, so `withdraw` waits for the send to end. A slow client usually
+delays `withdraw` by this long, and never by more than twice as long.
 """
 _NOTHING: Final = Request("", "", {}, {})
 

@@ -57,7 +57,7 @@ class Memory:
         It is None if clients read the original tensors.
         """
         self.leaving = False
-        """Whether `close` has been called. New responses are then refused, but running ones may finish."""
+        """Whether `close` has been called. New requests are then refused, but running ones may finish."""
         self._changed = threading.Condition()
         self._cuts: list[Callable[[], None]] = []
         self._answers = 0
@@ -99,7 +99,7 @@ class Memory:
                 self._changed.notify_all()
 
     def close(self, grace_s: float, *, answers: bool = True) -> None:
-        """Refuse new readers, and disconnect the current readers unless they finish within `grace_s`.
+        """Stop serving this memory. Current readers get `grace_s` seconds before they are disconnected.
 
         One HTTP response may consist of several reads. By default, this method waits for whole responses. If
         `answers` is false, it waits only for the reads that are in progress.

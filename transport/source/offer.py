@@ -22,7 +22,7 @@ from transport.source.publication import Publication
 from transport.state.manifest import Block, TensorEntry, describe, find
 
 OFFER: Final = "~ahead"
-"""The reserved version name that a client requests to get the offered tensors instead of a state."""
+"""The reserved version name for downloading tensors that the server's process is still using."""
 
 
 class Offered(Protocol):
@@ -45,8 +45,8 @@ class Offered(Protocol):
 def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
     """Wrap the offered tensors in a `Publication`, so that the server can send them like a state.
 
-    That state is a dict of flat uint8 tensors. Every call creates a new random `etag`, by which clients can
-    tell that the offer was replaced.
+    The state is a dict of flat uint8 tensors. Each call gives it a new random `etag`, so clients can tell
+    that the set of tensors was replaced.
     """
     offered = list(tensors.values())
     sizes = [tensor.nbytes for tensor in offered]

@@ -44,20 +44,27 @@ connected for this long.
 MARGIN: Final = 1 << 30
 """The number of bytes of host memory to leave free when copying a state for unfinished downloads."""
 ANSWER_S: Final = 0.25
-"""For how many seconds one request may hash pieces. The client then asks for the remaining checksums."""
+"""How many seconds the server may spend on computing checksums for one request.
+
+The server then replies with the checksums that it has, and the client asks again for the rest.
+"""
 MAX_PARTS: Final = 16
-"""The number of parts of a state whose checksums are remembered."""
+"""How many partial downloads of a state the server caches checksums for.
+
+A client that already has some of the state downloads only the missing part.
+"""
 
 
 class Sending(NamedTuple):
-    """A transfer over a process group that a source has agreed to."""
+    """A transfer of a state over a process group, which the sender has accepted."""
 
     rank: int
     """The source's rank in the group."""
     run: Callable[[Callable[[], bool]], None] | None = None
-    """The function that sends the state, or None if a background thread already sends it.
+    """The function that sends the state, or None if a background thread is already sending it.
 
-    It must be called once, after the response. Its argument returns whether the client has disconnected.
+    Call it once, after the HTTP response has been sent. Pass it a function that returns whether the client
+    has disconnected.
     """
 
 
@@ -85,7 +92,11 @@ class Publication:
         sender: Sender | None = None,
         known: Callable[[int], Sequence[bytes] | None] = lambda block: None,
     ) -> None:
-        """Prepare to serve `memory`. `known` returns the checksums of a block's pieces, if they are known."""
+        """Prepare to serve `memory`.
+
+        `known` looks up the cached checksums of one block, which is usually one tensor. It returns None if
+        there are none.
+        """
         self.manifest, self.version = manifest, manifest.version
         self.memory, self.sender = memory, sender
         self.whole = whole
@@ -104,15 +115,18 @@ class Publication:
         self._looking_up = threading.Lock()
         self._piece_hashes: dict[Piece, bytes] = {}
         self._parts: dict[str, tuple[Part, list[bytes | None]]] = {}
-        """The parts that clients have asked for, with the checksums of their chunks."""
+        """The subsets of the state that clients have requested, each with the checksums of its chunks."""
 
     @cached_property
     def pieces(self) -> list[Piece]:
-        """The units in which a client can compare and fetch the state."""
+        """The byte ranges into which the state is divided, so that a client can skip those it already has."""
         return pieces_of(self.manifest)
 
     def part(self, choice: str) -> ServedPart:
-        """Return the pieces that a client has chosen. Raise `ValueError` if the choice is malformed."""
+        """Return the subset of the state that a client has requested.
+
+        Raise `ValueError` if the request is malformed.
+        """
         with self._changed:
             if choice not in self._parts:
                 if len(self._parts) == MAX_PARTS:
@@ -122,19 +136,20 @@ class Publication:
             return ServedPart(self, *self._parts[choice])
 
     def look_up_checksums(self) -> None:
-        """Look up the known checksums of all blocks, unless that has been done.
+        """Load the cached checksums of all tensors in advance. Only the first call does any work.
 
-        The lookup takes about a millisecond per GiB. The server calls this method after it has sent the
-        manifest, so that the lookup runs while the client prepares its destination.
+        This takes about a millisecond per GiB. The server calls this method right after it has sent the
+        manifest, because the client is then busy preparing its own tensors.
         """
         with self._looking_up, suppress(Withdrawn), self.memory.reading(lambda: None):
             for block in range(len(self.manifest.blocks)):
                 self._known(block)
 
     def piece_hashes(self, pieces: Iterable[Piece], memory: Memory, *, probes: bool) -> bytes:
-        """Return the concatenated checksums of as many of the pieces as can be hashed in `ANSWER_S`.
+        """Hash the requested pieces of the state, and return their checksums, concatenated.
 
-        With `probes`, each checksum covers only a few bytes of its piece.
+        Hashing stops after `ANSWER_S` seconds, so the result may cover only the first pieces. With `probes`,
+        only a few bytes of each piece are hashed, as a quick test for differences.
         """
         if not probes:
             self.look_up_checksums()
@@ -158,7 +173,7 @@ class Publication:
         return self._piece_hashes[piece]
 
     def views(self, memory: Memory, start: int, end: int) -> Iterator[memoryview]:
-        """Yield bytes `start` to `end`. The caller must be a registered reader of `memory`."""
+        """Yield bytes `start` to `end` of the state. Call this only inside `memory.reading()`."""
         return memory.views(start, end)
 
     def tensors(self, memory: Memory, start: int, end: int) -> list[torch.Tensor]:
@@ -170,7 +185,7 @@ class Publication:
         return chunk * self.manifest.chunk, min(self.manifest.size, (chunk + 1) * self.manifest.chunk)
 
     def add(self, chunk: int) -> None:
-        """Start serving a chunk."""
+        """Make one more chunk available to clients."""
         with self._changed:
             self._have[chunk] = True
             self._changed.notify_all()
@@ -182,8 +197,9 @@ class Publication:
     def have(self, known: int, wait_s: float) -> bytes:
         """Tell a client which chunks this process can serve, as a bitmap.
 
-        The client already knows of `known` chunks. This method first waits up to `wait_s` seconds until there
-        are more. The first chunk is the highest bit of the first byte.
+        `known` is the number of chunks that the client already knows to be here. The method waits up to
+        `wait_s` seconds for more chunks than that. In the bitmap, the first chunk is the highest bit of the
+        first byte.
         """
         with self._changed:
             self._changed.wait_for(lambda: self.retired or self._have.sum() > known, wait_s)
@@ -200,9 +216,9 @@ class Publication:
     def withdraw(self, grace_s: float, *, keep: bool) -> bool:
         """Stop serving from the original tensors, and wait until no client reads them.
 
-        If `keep` is true and there is enough memory, the chunks that unfinished fetches still need are copied
-        first, and those fetches continue from the copy. Otherwise, the readers get `grace_s` seconds to
-        finish before they are disconnected. Return True if unfinished fetches continue from a copy.
+        Downloads may still be running. If `keep` is true and there is enough memory, the data that they still
+        need is copied, and they continue from the copy. The result is then True. Otherwise they get `grace_s`
+        seconds to finish before they are disconnected.
         """
         live, kept = self.memory, False
         if keep and (owed := self.visits.owed()).any():
@@ -263,10 +279,10 @@ class Publication:
 
 
 class ServedPart:
-    """The pieces of a publication that a client lacks, served as if they were a state of their own.
+    """The part of a published state that one client lacks, served as if it were a complete state.
 
-    The methods correspond to those of `Publication`. The part reads the publication's memory, and so is
-    withdrawn together with it.
+    The methods correspond to those of `Publication`. The data is read from the full state's memory, so
+    withdrawing the state also withdraws this part.
     """
 
     def __init__(self, publication: Publication, part: Part, hashes: list[bytes | None]) -> None:
@@ -323,7 +339,7 @@ class Board:
         self._here: list[Publication] = []
         self._closed = False
         self.offer: Publication | None = None
-        """The tensors that are served in addition to any published state; see `offer.py`."""
+        """The tensors that peers may copy while this process keeps using them; see `offer.py`."""
 
     def put(self, publication: Publication) -> None:
         """Make a publication available to clients."""
@@ -336,8 +352,8 @@ class Board:
     ) -> Publication | None:
         """Find the published state with which to answer a request for `version`.
 
-        If that version is missing, return the state that is currently published. If there is none, wait up to
-        `timeout_s` seconds. Return None if nothing is published by then.
+        If another version is published instead, return that one. If nothing is published, wait up to
+        `timeout_s` seconds. Return None if there is still nothing.
         """
 
         offer = self.offer
@@ -356,8 +372,8 @@ class Board:
     def retire(self, *, whole: bool) -> list[Publication]:
         """Stop accepting new downloads, and return the `Publication` objects that this affects.
 
-        This process may be sharing chunks of a state that it fetches itself. Such states are always affected.
-        States that it has published in full are affected only if `whole` is true.
+        This always applies to states that this process has downloaded and is sharing with other downloaders.
+        If `whole` is true, it also applies to the states that this process has published itself.
         """
         with self._changed:
             retired = [p for p in self._here if not p.retired and (whole or not p.whole)]

@@ -97,9 +97,10 @@ class Response:
     `content` is sent without conversion.
     """
     afterwards: Callable[[Callable[[], bool]], None] = lambda is_gone: None
-    """The work that the server does after this response, even if sending the response has failed.
+    """A function that the server calls after sending this response, even if sending has failed.
 
-    The connection stays open during the call. The argument returns whether the client has disconnected.
+    The connection stays open during the call. The function receives a callback that returns whether the
+    client has disconnected.
     """
 
     @property

@@ -53,16 +53,17 @@ class Rows:
         return self.offset + self.run + sum((n - 1) * distance for n, distance in self.dims)
 
     def part(self, start: int, end: int) -> Rows:
-        """Return a copy of this `Rows` object, narrowed to bytes `start` to `end` of the selected bytes."""
+        """Return a `Rows` object for only the bytes from `start` to `end` of this one."""
         return replace(self, skip=self.skip + start, length=end - start)
 
 
 def box_rows(
     base: int, itemsize: int, strides: Sequence[int], offset: Sequence[int], shape: Sequence[int]
 ) -> Rows:
-    """Return the byte runs that make up a slice of a tensor whose data starts at byte `base`.
+    """Describe which bytes in memory belong to a slice of a tensor.
 
-    The slice's `offset` and `shape` and the tensor's `strides` are counted in elements.
+    The tensor's data starts at byte `base`. The slice's `offset` and `shape` and the tensor's `strides` are
+    counted in elements.
     """
     start = base + itemsize * sum(o * s for o, s in zip(offset, strides, strict=True))
     run = itemsize
@@ -78,7 +79,7 @@ def box_rows(
 
 
 def dump(items: Sequence[Rows]) -> str:
-    """Encode rows as text for a URL query."""
+    """Encode descriptions of tensor slices (`Rows`) as text for a URL query."""
     return ";".join(
         ",".join(map(str, (r.offset, r.run, r.skip, r.length, *(n for dim in r.dims for n in dim))))
         for r in items
@@ -105,7 +106,7 @@ def parse(text: str, size: int) -> list[Rows]:
 
 
 def gather(items: Sequence[Rows], views: Views) -> bytes:
-    """Return a concatenated copy of the bytes that the rows select."""
+    """Copy the bytes of the given tensor slices into one contiguous buffer, and return it."""
     return b"".join(_gather(rows, _span(rows, views)) for rows in items)
 
 

@@ -1,6 +1,6 @@
 """Track the clients that are fetching a published state, and the chunks that they still need.
 
-If the state is withdrawn during a fetch, these chunks (the owed chunks) must be kept. With each request, a
+If the state is withdrawn during a fetch, the server must keep a copy of these chunks. With each request, a
 client sends the ID of its fetch and a bitmap of the chunks that it already has. For a client that sends
 neither, only the rest of the current response is kept.
 """
@@ -127,7 +127,7 @@ class Visits:
 
 
 def dump(have: Mask) -> str:
-    """Encode the bitmap of the chunks that a fetch has as a header value."""
+    """Encode which chunks a client already has, as the value of an HTTP header."""
     return base64.b64encode(np.packbits(have).tobytes()).decode()
 
 

@@ -60,7 +60,7 @@ class _Home:
     They are created as views of `memory` once all of its bytes have arrived.
     """
     is_new: bool = False
-    """Whether `memory` is a new buffer, whose content means nothing yet."""
+    """Whether `memory` is a newly allocated, uninitialized buffer."""
     view: memoryview | None = field(init=False)
     """A view of `memory` that a socket can write to, or None if `memory` is on a device."""
 
@@ -73,10 +73,10 @@ class Destination:
 
     @torch.no_grad()
     def __init__(self, manifest: Manifest, into: object, device_spare: int = 0) -> None:
-        """Match the manifest with the local state `into`.
+        """Check that the local state `into` matches the incoming one, and plan where to write the data.
 
-        A device tensor whose strides differ from the source's needs a buffer. These buffers are on the device
-        as long as they fit into `device_spare` bytes together, and in host memory otherwise.
+        A GPU tensor needs a temporary buffer if its strides differ from the sender's. Such buffers are
+        allocated on the GPU up to a total of `device_spare` bytes. Any further buffers are in host memory.
         """
         self.manifest = manifest
         self._device_spare = device_spare
@@ -99,7 +99,10 @@ class Destination:
 
     @classmethod
     def of_blocks(cls, manifest: Manifest, memories: Sequence[torch.Tensor]) -> Destination:
-        """Return a destination that writes each block into a flat uint8 tensor, and has no result."""
+        """Create a destination that only writes raw bytes, and does not rebuild a state from them.
+
+        `memories` has one flat uint8 tensor for each block of incoming bytes.
+        """
         self = cls(replace(manifest, blocks=[], tensors=[], tree=None), None)
         self.manifest = manifest
         places = zip(manifest.blocks, memories, strict=True)
@@ -107,12 +110,15 @@ class Destination:
         return self
 
     def memories(self, *, new: bool) -> list[torch.Tensor | None]:
-        """Return the memory of each block. Unless `new` is true, a newly allocated buffer gives None."""
+        """Return the memory that receives each block of incoming bytes.
+
+        With `new=False`, the entry for a newly allocated buffer is None, because it holds no data yet.
+        """
         return [home.memory if new or not home.is_new else None for home in self._homes]
 
     @torch.no_grad()
     def accept_all(self) -> None:
-        """Record that the memory of every block is correct, after the caller has written to it directly."""
+        """Mark all bytes as received and verified. Use this after writing to the memory directly."""
         for home in self._homes:
             self._complete(home)
 
@@ -135,7 +141,10 @@ class Destination:
         return [home.memory[low:high] for home, low, high in self._pieces(start, end)]
 
     def read(self, start: int, end: int) -> Iterator[memoryview]:
-        """Yield the current content of `tensors(start, end)`. The next view may overwrite the last."""
+        """Yield the data that is currently stored for bytes `start` to `end`, as memoryviews.
+
+        Each view is valid only until the next one is requested.
+        """
         for home, low, high in self._pieces(start, end):
             yield from read_memory(home.memory, low, high)
 
@@ -158,7 +167,8 @@ class Destination:
     def accept(self, start: int, end: int, *, written: bool = False) -> None:
         """Record that the chunk at bytes `start` to `end` is received and verified. Call once per chunk.
 
-        `written` means that the chunk is in the memory of `tensors`, and not in the memory of `views`.
+        A chunk for a GPU tensor normally arrives in a host buffer, and this method then copies it to the GPU.
+        Pass `written=True` if the chunk was received directly on the GPU.
         """
         places = [
             (home.memory[low:high], home.block.offset + low - start)
@@ -241,7 +251,7 @@ class Destination:
 def device_for(entry: TensorEntry, used: torch.device | None) -> torch.device:
     """Choose the device for a newly allocated tensor, based on the tensor's device at the source.
 
-    `used` is a device other than the CPU that holds tensors of the local state, if there is one.
+    `used` is the accelerator that already holds tensors of the local state, if there is one.
     """
     if entry.device == "cpu":
         return torch.device("cpu")
@@ -257,9 +267,9 @@ def _view(memory: torch.Tensor, entry: TensorEntry) -> torch.Tensor:
 
 
 def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
-    """Raise if local tensors share memory although the source's corresponding tensors do not.
+    """Raise an error if two local tensors share memory, but the same tensors at the sender do not.
 
-    Receiving one such tensor would overwrite the other.
+    Receiving one of the two would overwrite the other.
     """
     leaves: list[Leaf] = []
     blocks: list[int] = []

@@ -62,7 +62,7 @@ class Encoded(DeprecatedEncodedNames):
     def __init__(self, manifest: Manifest, memories: list[torch.Tensor]) -> None:
         self.manifest = manifest
         self.memories = memories
-        """The memory of each block, as a flat uint8 tensor."""
+        """The memory of each block (usually one tensor) of the state, as a flat uint8 tensor."""
         self._memories = [memory if on_device(memory) else memory_view(memory) for memory in memories]
         self.devices = {memory.device for memory in memories}
         self.on_cpu = all(isinstance(memory, memoryview) for memory in self._memories)
