@@ -61,8 +61,8 @@ class GradScaler(torch.amp.GradScaler):
     def _is_committed(self) -> bool:
         """Return whether the replicas agreed to apply the last training step.
 
-        A commit hook normally records that result. With several optimizers, the hook runs only after the last
-        optimizer has stepped. This method therefore also reads the result of the vote directly.
+        A commit hook normally records that decision. With several optimizers, however, the hook does not run
+        until the last optimizer has stepped. So this method also checks the vote itself.
         """
         updates = self._passes.updates
         return self._committed or (updates.is_incomplete and updates.committed)

@@ -24,10 +24,12 @@ def plan_buckets(
 ) -> list[list[int]]:
     """Group parameters into buckets, and return the parameter indices of each bucket.
 
-    `sizes` gives each parameter's size in bytes, and `kinds` its dtype and device. A bucket holds consecutive
-    parameters of one kind, and is closed once it holds `cap` bytes (`first_cap` for the first bucket of a
-    kind). Gradients are expected to arrive in reverse parameter order, and the buckets are returned in the
-    order in which they are expected to be complete.
+    `sizes` gives each parameter's size in bytes, and `kinds` gives its dtype and device. A bucket holds
+    consecutive parameters of one kind. It is full once it holds `cap` bytes. The first bucket of each kind
+    uses the limit `first_cap` instead.
+
+    The buckets are returned in the order in which the backward pass should fill them. That order assumes that
+    the last parameter gets its gradient first.
     """
     closed: list[list[int]] = []
     opened: dict[Hashable, list[int]] = {}

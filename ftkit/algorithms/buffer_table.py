@@ -58,7 +58,10 @@ class Mark(NamedTuple):
 
 
 def marks_of(tensors: Sequence[torch.Tensor], known: KnownSum) -> list[Mark]:
-    """Return the fingerprints of buffers. This reads each whole buffer unless its sum is `known`."""
+    """Return a fingerprint of each buffer, for detecting later changes.
+
+    Each buffer is read in full to compute its checksum, unless `known` has a cached sum for it.
+    """
     found = zip(tensors, checksums(tensors, known), strict=True)
     return [Mark(tensor, tensor.shape, _stamp(tensor), checksum) for tensor, checksum in found]
 
@@ -99,8 +102,8 @@ class Backup:
     def __init__(self, slots: Mapping[str, Slot], *, unknown: Set[nn.Module] = frozenset()) -> None:
         """Copy the buffers in `slots`.
 
-        Some modules change their buffers in every step, and others initialize their buffers only once.
-        `unknown` lists the modules that could be of either kind.
+        `unknown` lists the modules whose behavior has not been observed yet. Such a module may change its
+        buffers in every step, or may only initialize them once.
         """
         self._copies = [(slot, slot.tensor.detach().clone()) for slot in slots.values()]
         self._scalars = {

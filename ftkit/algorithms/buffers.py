@@ -50,10 +50,10 @@ are always backed up, and do not count toward this limit.
 """
 
 _GUESSES = 2
-"""The number of training steps that may fail because of a wrong guess by this replica.
+"""How many steps may fail because this replica wrongly assumed that a buffer changed on all replicas.
 
-A replica that sees a buffer change may guess that the other replicas see the change too. The replica then
-starts the collective that compares buffers. If the others do not take part, the step fails.
+A replica that sees a buffer change may assume that its peers see the change too. It then starts a collective
+to compare buffers. If the peers do not take part, the step fails.
 """
 
 _ALIGN = 16
@@ -83,10 +83,10 @@ class _Knowledge:
     fingerprints. The fields above are the same on all replicas.
     """
     has_peer_surprise: bool = False
-    """Whether a supposedly constant buffer had changed on the peer that this replica copied.
+    """Whether a buffer that is considered constant had already changed on the peer that sent the state.
 
-    This replica received the buffer after the change, so it cannot detect the change itself. The flag is
-    cleared when the replicas next compare their buffers.
+    This replica received only the new value, so it cannot detect the change itself. The flag is cleared when
+    the replicas next compare their buffers.
     """
 
 
@@ -114,7 +114,7 @@ class Buffers:
         """
         self._backup: Backup | None = None
         self._flags: list[Flag] = []
-        """For each backward pass of the step, whether some replica has requested a review."""
+        """For each backward pass of the step, whether any replica asked to check which buffers change."""
         self._has_guessed = False
         self._failed_guesses = 0
         self.is_due = True
@@ -195,9 +195,9 @@ class Buffers:
         return not all(name in slots and _layout(slots[name]) == layout for name, layout in changing.items())
 
     def note_flag(self, is_flagged: Flag) -> None:
-        """Keep the flag of a gradient all-reduce, which shows whether a replica wants to compare buffers.
+        """Store the flag from a gradient all-reduce that says whether any replica wants to compare buffers.
 
-        The flag is read at the end of the step, so that the backward pass does not wait for a GPU to copy it.
+        The flag is not read until the end of the step. Reading it now would make the CPU wait for the GPU.
         """
         self._enter_step()
         self._flags.append(is_flagged)
@@ -361,9 +361,9 @@ class Buffers:
         First, a small collective asks whether any replica wants to compare all buffers. If so, the comparison
         runs before the broadcast.
 
-        The small collective is also a safeguard. Replicas at different points of the script could otherwise
-        enter collectives of different sizes, which crashes gloo. With the safeguard, the watchdog fails the
-        step instead.
+        The small collective also prevents a crash. Replicas at different points of the script could enter
+        collectives of different sizes, which crashes gloo. With the small collective first, the watchdog
+        fails the step instead.
         """
         own = [int(self.wants_review())]
         found = self._engine.step.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
@@ -413,8 +413,8 @@ def _agree(
 ) -> list[str]:
     """Return the names of the buffers to broadcast.
 
-    A buffer is included if it has the same shape and dtype on all replicas, and it either has changed on some
-    replica or differs between replicas.
+    A buffer is broadcast if it has changed on some replica, or if it differs between replicas. It must also
+    have the same shape and dtype on all replicas.
     """
     own = {_key(name, slot): name for name, slot in slots.items()}
     is_first = votes.rank == 0

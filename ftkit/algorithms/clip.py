@@ -1,7 +1,8 @@
-"""Clip gradients by a norm that covers all shards, meshes and stages, and is equal in all replica groups.
+"""Clip gradients by their total norm over all shards and pipeline stages.
 
-The groups hold the same averaged gradients, but may sum their squares in a different order. If each group
-scaled by its own result, their weights would diverge in the last bit (H6).
+All replica groups must clip by exactly the same norm. The groups hold the same gradients, but may add up the
+squares in a different order, which changes the rounding. If each group used its own result, the weights would
+diverge (invariant H6).
 """
 
 from __future__ import annotations
@@ -75,8 +76,8 @@ def _group_norm(
 ) -> torch.Tensor:
     """Return the norm of all gradients in this replica group, across all meshes and pipeline stages.
 
-    torch's `get_total_norm` handles only one mesh at a time. `nothing` is a zero tensor on the right device,
-    which serves as the norm of a rank that has no gradients.
+    torch's `get_total_norm` handles only one mesh at a time. A rank without gradients uses `nothing`, a zero
+    tensor, as its norm.
     """
     by_mesh: dict[DeviceMesh | None, list[torch.Tensor]] = {}
     for grad in grads:

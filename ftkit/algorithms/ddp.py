@@ -1,6 +1,7 @@
 """Wrap a model like torch's DistributedDataParallel, and average its gradients over the replica groups.
 
-The wrapper does not use torch's reducer. `Replica` averages whole models and sharded models in the same way.
+The wrapper does not use torch's reducer. It uses ftkit's class `Replica`, which handles both unsharded and
+sharded models.
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         self.skip_all_reduce_unused_params = self.use_side_stream_for_tensor_copies = False
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state to copy or pickle, without the link to the manager.
+        """Return the attributes to copy or pickle, leaving out the `Manager`.
 
         A copy, such as a model that holds a moving average of the weights, does not take part in training.
         """
@@ -189,13 +190,16 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         enable: bool = True,
         throw_on_early_termination: bool = False,
     ) -> AbstractContextManager[None]:
-        """Raise `ConfigError` unless `enable` is False: replicas cannot run different numbers of steps."""
+        """Raise `ConfigError`, because ftkit does not support DDP's `join()` for uneven inputs.
+
+        All replicas must run the same number of steps. A call with `enable=False` is allowed.
+        """
         if enable:
             raise ConfigError(_NO_JOIN)
         return nullcontext()
 
     def join_hook(self, **kwargs: Any) -> NoReturn:
-        """Raise `ConfigError`, as `join` does."""
+        """Raise `ConfigError`, because ftkit does not support torch's `Join` for uneven inputs."""
         raise ConfigError(_NO_JOIN)
 
     def _set_static_graph(self) -> None:

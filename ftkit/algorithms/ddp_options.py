@@ -71,7 +71,7 @@ class DDPOptions:
 
     @property
     def syncs_initial_buffers(self) -> bool:
-        """Whether all replicas start with the buffers of the first one."""
+        """Whether the first replica's buffers are copied to all other replicas at the start of training."""
         return self.forward_sync_buffers is not None or self.syncs_buffers
 
     @property

@@ -92,10 +92,11 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
 
 
 def _stand_in(found: Gathered, num_rows: int, start: int) -> Gathered:
-    """Return a placeholder result for a failed step, made by repeating this rank's own rows.
+    """Return a placeholder for an all-gather that has failed, made by repeating this rank's own rows.
 
-    The placeholder has the size of the previous result. Otherwise a script that combines two results would
-    raise a shape error, and the death of one replica would crash the others.
+    The script keeps running until the failed step ends, and may combine this result with an earlier one. The
+    placeholder therefore has as many rows as the previous result. A different size would crash the script
+    with a shape error.
     """
     if not num_rows:
         return found

@@ -23,7 +23,10 @@ from ftkit.runtime.host_copy import HostCopy
 from transport.state.tensors import contiguous_stride
 
 Flag = Callable[[], bool]
-"""A function that returns whether any replica has set the flag of a bucket. It may wait for the GPU."""
+"""A function that returns whether any replica has set the flag in a gradient bucket.
+
+The flag is one extra element that is all-reduced with the gradients. Reading it may wait for the GPU.
+"""
 
 
 def _flagged() -> bool:
@@ -42,8 +45,8 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
 def _is_part(parameter: torch.Tensor, grad: torch.Tensor) -> bool:
     """Return True if the gradient of an unsharded parameter is a view of a larger buffer.
 
-    The script may read or clip the gradients through that buffer. Gradients that FSDP2 has reduced are
-    views too. They do not count, because no other code uses their buffer.
+    The script may read or clip the gradients through that buffer. The result is False for FSDP2's gradients:
+    they are views too, but no other code uses their buffer.
     """
     return not isinstance(parameter, DTensor) and grad.untyped_storage().nbytes() > grad.nbytes
 
@@ -151,7 +154,10 @@ class Bucket:
         return self._flat
 
     def read_flag(self) -> Flag:
-        """Start reading whether any replica has set `flag`; call this between the reduction and `free`."""
+        """Start reading the bucket's extra element, which shows whether any replica has set `flag`.
+
+        Call this after the all-reduce and before `free`.
+        """
         if not self.has_flag:
             return _not_flagged
         if not self._flat.is_cuda:

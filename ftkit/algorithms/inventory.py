@@ -116,9 +116,10 @@ class Inventory:
                 )
 
     def refuse_replaced(self) -> None:
-        """Raise `ConfigError` if parameters were replaced after this inventory was taken.
+        """Raise `ConfigError` if the model's parameters were replaced after ftkit first listed them.
 
-        Only sharded models, models on the meta device and lists of several pipeline stages are checked.
+        The check applies only to sharded models, models on the meta device, and lists of several pipeline
+        stages.
         """
         for root in self._roots if self.is_sharded or self._is_on_meta or len(self._roots) > 1 else ():
             reshard(root)

@@ -128,9 +128,9 @@ class Optimizer(torch.optim.Optimizer):
         self.committed = False
         """Whether the last `step` was committed and applied."""
         self._averaged_in = 0
-        """The last step in which this optimizer averaged gradients itself.
+        """The last training step in which this optimizer ran its own gradient all-reduce.
 
-        The optimizer does that for parameters that belong to no wrapped model.
+        It needs one for parameters outside the models that ftkit has wrapped, because no hook averages those.
         """
         self._averages: dict[torch.Tensor, tuple[TensorWeakRef, int]] | None = None
         """The gradient tensors that this optimizer has already averaged, with their version counters.
@@ -215,8 +215,8 @@ class Optimizer(torch.optim.Optimizer):
         A joining replica receives its peers' state during this call. Before the call, `current_step()` may
         therefore differ between replicas.
 
-        Several optimizers may share a step. If another optimizer has applied its update for that step and
-        this optimizer has not, the call begins no new step.
+        Several optimizers may share a step. While this optimizer still has to apply its update for such a
+        step, the call does not begin a new step.
         """
         begins = not self._saves_or_loads()
         if begins and self._updates.is_incomplete:
@@ -273,9 +273,11 @@ class Optimizer(torch.optim.Optimizer):
         """Step the wrapped optimizer with `run(closure)`, and undo the update unless it is committed.
 
         This method is for optimizers such as LBFGS and SAM, which change the parameters between calls of the
-        closure, so the commit vote can only follow the update. These optimizers receive the loss averaged
-        over the replicas, so that all replicas take the same decisions. The rollback needs one copy of the
-        parameters and of the optimizer's state.
+        closure. The replicas can vote on such a step only after the update. To undo the update, the method
+        keeps one copy of the parameters and of the optimizer's state.
+
+        The optimizer sees the loss averaged over the replicas, so it takes the same decisions on every
+        replica.
         """
         passes = self._engine.passes
 
@@ -322,7 +324,8 @@ class Optimizer(torch.optim.Optimizer):
     def _call_with_vote(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a method of the wrapped optimizer, such as SAM's `second_step`.
 
-        If the method steps a nested optimizer, the commit vote is held just before that update.
+        The method may step an inner optimizer. In that case, the replicas first vote on whether to commit the
+        training step.
         """
         if self._engine.in_state_callback():
             return method(*args, **kwargs)

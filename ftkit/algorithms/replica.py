@@ -1,8 +1,10 @@
 """Average a model's gradients over the replica groups, however the model is parallelized inside a group.
 
-This module decides when gradients are sent and when they are replaced with the averages. A rank waits for
-other groups only at the end of a backward pass (H1), because during the pass the other ranks of its group
-wait for it in the script's own collectives.
+This module decides when gradients are sent and when they are replaced with the averages.
+
+A rank never waits for other replica groups in the middle of a backward pass (invariant H1). Such a wait would
+also block the other ranks of its own group, for example in FSDP2's collectives. The rank waits at the end of
+the pass instead.
 """
 
 from __future__ import annotations
@@ -84,9 +86,9 @@ class Replica:
     ) -> None:
         """Install the hooks that average the gradients of `modules`.
 
-        `by_wrapper` gives the behavior of the DDP wrapper. A backward pass then averages gradients only if it
-        goes through the module that was passed to `watch`. Gradients from other backward passes are averaged
-        later, by `end`.
+        By default, every backward pass averages the gradients. With `by_wrapper`, only a backward pass
+        through the module given to `watch` does so, as in DDP. `end` later averages the gradients of any
+        other backward pass.
         """
         self._manager, self._modules = manager, modules
         self._engine = engine_of(manager)
@@ -114,15 +116,15 @@ class Replica:
         unused = ", and which are used" if self._finds_unused else ""
         buffers = "" if options.syncs_buffers else ", without buffers"
         self.sent = f"as {how} in buckets of {bucket_bytes} bytes{unused}{buffers}"
-        """A text that describes the gradient all-reduce, including its dtype and bucket size.
+        """A description of how gradients are all-reduced, including the dtype and the bucket size.
 
-        All replicas must have the same text.
+        The replicas compare these descriptions, to make sure that they all use the same options.
         """
         self._cut: dict[tuple[bool, bool], list[Bucket]] = {}
-        """The cached bucket plans.
+        """The gradient buckets, cached for each situation in which they were needed.
 
-        The key is a pair of booleans. The first says whether the replica groups shard the model differently.
-        The second says whether the last bucket has an extra element for a flag.
+        The key is a pair of booleans: whether the replica groups shard the model differently, and whether the
+        last bucket has an extra element for a flag.
         """
         self._checked = self._is_removed = False
         self._pass: _Pass | None = None
@@ -141,13 +143,14 @@ class Replica:
         self._redirected_in = 0
         """The current training step while a `with forward_pass()` block is running, and otherwise 0.
 
-        That block prepares the forward pass itself. The module's hooks check this value so that they do not
-        repeat the work.
+        `forward_pass()` does the work that the module's forward hooks normally do. The hooks check this
+        value, so that the work is not done twice.
         """
         self._held_back = False
         """Whether FSDP2's gradient sync was turned off for the most recent backward pass.
 
-        Scripts do that to accumulate gradients. `end` raises an error if a step finishes in this condition.
+        Scripts do that to accumulate gradients. The sync must be on for the last backward pass of a step, or
+        `end` raises an error.
         """
         self._initial: list[tuple[torch.Tensor, torch.Tensor]] = []
         """Backups of the tensors that must keep this replica's own initial value, as (tensor, copy) pairs.
@@ -295,10 +298,10 @@ class Replica:
     # -- the model -----------------------------------------------------------------------------------
 
     def _follow_model(self) -> None:
-        """Attach to the model as it is now.
+        """Install gradient hooks on the model's current parameters, and track its current buffers.
 
-        This replaces the gradient hooks and updates the set of tracked buffers. It runs at construction, and
-        again whenever the model is rescanned.
+        Any earlier gradient hooks are removed. This runs at construction and after the model's structure
+        changes.
         """
         model = self._model
         self.parameters, self._trained = model.names.keys(), []
@@ -317,8 +320,8 @@ class Replica:
     def _see_what_is_trained(self) -> None:
         """Update the list of trainable parameters, in case the script has frozen or unfrozen any.
 
-        The buckets must depend only on which parameters are trainable now (invariant H4), because a joining
-        replica does not know which ones were trainable earlier.
+        The gradient buckets are planned from this list alone (invariant H4). A replica that joins later must
+        arrive at the same buckets, and it cannot know which parameters were trainable earlier.
         """
         averaged = self._model.averaged
         trained = [parameter.requires_grad for parameter in averaged]
@@ -354,9 +357,9 @@ class Replica:
         self._writes.before_forward()
 
     def _is_plain_pass_of_a_step(self) -> bool:
-        """Return True if the script calls the DDP wrapper directly, during a step.
+        """Return True if this is an ordinary `model(x)` call on the DDP wrapper during a training step.
 
-        Calls from within a backward pass or a `forward_pass` block do not count.
+        The result is False inside a backward pass, and inside a `with forward_pass()` block.
         """
         is_redirected = self._redirected_in == self._engine.passes.step
         return (
@@ -390,11 +393,13 @@ class Replica:
             self.buffers.roll_back()
 
     def state_dict(self) -> object:
-        """Return the record of which buffers change and which parameters may differ between replicas.
+        """Return what a joining replica needs to know about the model, apart from its values.
 
-        A joining replica receives this record. This method is called before every state transfer between
-        replicas. Before the first step, the method also backs up the tensors that the transfer must not
-        overwrite.
+        The result says which buffers change during training, and which parameters may differ between
+        replicas.
+
+        This method runs before every state transfer. Before the first step, it also backs up the tensors that
+        must keep their local values, such as the parameters that DDP ignores.
         """
         if not self._engine.current_step() and not self._initial:
             own = self._model.ignored_tensors()
@@ -421,10 +426,10 @@ class Replica:
 
     @contextmanager
     def _scheduled(self, step: ScheduleStep) -> Iterator[None]:
-        """Run around one `step` call of a pipeline schedule.
+        """Wrap one `step` call of a pipeline schedule in a training step.
 
-        Before the call, this context manager begins the training step. After the call, it averages the
-        gradients over the replica groups.
+        On entry, this context manager begins the training step. On exit, it averages the gradients over the
+        replica groups.
         """
         passes, self.pipeline = self._engine.passes, step.ranks
         if step.trains:
@@ -578,8 +583,8 @@ class Replica:
     def _count_users(self) -> tuple[dict[int, torch.Tensor], torch.Tensor | None]:
         """Count the replicas that have a gradient for each trained parameter, with one all-reduce.
 
-        Return the parameters without a gradient on this replica, by their index, and the counts. If the step
-        has failed, the counts are None.
+        Return a pair. The first item maps an index to each parameter that has no gradient on this replica.
+        The second item holds the counts, or is None if the step has failed.
         """
         trained = list(self._names)
         missing = {index: p for index, p in enumerate(trained) if p.grad is None}

@@ -108,9 +108,9 @@ class SyncBatchNorms:
     def _sum_gradients(self, grad: torch.Tensor) -> torch.Tensor:
         """Combine the replicas' gradients of the batch statistics, in the backward pass.
 
-        Each replica has a weight in the gradient average. This method computes the weighted sum of `grad` and
-        divides it by this replica's weight. The division cancels out later, when averaging the parameters'
-        gradients applies the weight again.
+        The result is the weighted sum of `grad` over the replicas, divided by this replica's own weight. The
+        weights are those of the gradient average. The division is needed because that average later
+        multiplies this replica's gradients by its weight again.
         """
         share = self._engine.share()
         total = grad * share

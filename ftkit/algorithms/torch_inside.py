@@ -1,5 +1,6 @@
-"""Wrap the undocumented parts of torch that the algorithms need, so that no other module uses them (H7).
+"""Wrap the undocumented parts of torch that this package needs.
 
+The package's other modules use them only through this module (invariant H7).
 `tests/algorithms/test_torch_inside.py` shows which of them a new torch release has changed.
 """
 
@@ -50,10 +51,11 @@ def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], 
 
 
 def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[], None]) -> bool:
-    """Call `begun` when a backward pass reaches the output of a forward pass, and `ended` when it finishes.
+    """Register two callbacks for the backward pass through the output of a forward pass.
 
-    Each is called once per pass. `ended` is not called if the pass raises. Returns False if the output
-    contains no tensor that a backward pass could reach.
+    `begun` is called when the backward pass reaches the output. `ended` is called when the backward pass
+    finishes without an error. Each is called once per pass. Return False if no tensor in the output can
+    receive a gradient.
     """
     if torch.compiler.is_dynamo_compiling():
         return _watch_uncompiled(output, begun, ended)
@@ -153,8 +155,8 @@ def check_batch_norm_input(layer: Any, x: torch.Tensor) -> None:
 def stop_workers(batches: object) -> None:
     """Stop the workers of a DataLoader's iterator now, instead of when the iterator is garbage collected.
 
-    An exception raised by the iterator keeps the iterator alive. New workers that are forked in the meantime
-    would inherit the old iterator and log errors about its workers.
+    If the iterator raises an exception, the traceback keeps the iterator alive. Any worker that is forked
+    later would inherit the old iterator, and would log errors about the old workers.
     """
     running: Any = batches
     if hasattr(running, "_shutdown_workers"):
@@ -270,7 +272,7 @@ class ScheduleStep:
 
 
 class ModuleHook:
-    """A module hook that becomes a no-op when the module is copied or pickled."""
+    """A module hook that does nothing in a copy of the module, including a pickled copy."""
 
     def __init__(self, call: Callable[..., object] = lambda *_: None) -> None:
         self._call = call
