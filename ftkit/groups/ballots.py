@@ -1,7 +1,7 @@
 """Reduce a few numbers across a quorum's members over plain sockets, for the commit vote of each step.
 
-This module does not interpret the numbers. It avoids a process group because a collective would wake three
-threads in each process; here the calling thread does its own sending and receiving.
+The votes do not use a process group, because a collective would wake three threads in each process. Here the
+calling thread sends and receives by itself. This module does not interpret the numbers.
 
 The ranks form a tree in which rank r sends its values (its ballot) to its parent, rank (r - 1) // FAN_OUT. A
 rank that fails closes all its connections, so every member notices the failure promptly.
@@ -26,10 +26,10 @@ from transport import net
 
 FAN_OUT = 32
 ALL = 2**32 - 1
-"""The largest value of `BallotBox.reduced`, the count of reductions that a rank has started.
+"""The value of `BallotBox.reduced` that means "this rank has started all of its all-reduces".
 
-A peer suspects a deadlock if a voting rank has started fewer reductions than the peer has. A rank that
-reports this value is never suspected.
+Ranks compare their counts of started all-reduces to detect a deadlock. This is the largest possible count, so
+a rank that reports it never appears to have skipped an all-reduce.
 """
 _HEAD = struct.Struct("<IHcxI")
 """The format of a message header.
@@ -66,21 +66,21 @@ class BallotBox:
     """
 
     def __init__(self, *, timeout_s: float, hostname: str = "") -> None:
-        """Create an unconfigured box in which one vote may take `timeout_s` seconds.
+        """Create the object without connecting. One vote may take at most `timeout_s` seconds.
 
-        `hostname` is the address to listen on; the default is the local address of the connection to the
-        store.
+        `hostname` is the address to listen on. By default, it is the local address from which this process
+        reaches the rendezvous store.
         """
         self.timeout_s = timeout_s
         self.reduced = 0
-        """The number of reductions that this rank has started in the current step.
+        """The number of all-reduces that this rank has started in the current step.
 
-        The number is sent with each vote. A peer that has started more reductions can then see that it would
-        wait forever.
+        The number is sent with each vote, to detect deadlocks. A peer with a higher number is waiting for an
+        all-reduce that this rank will never start.
         """
         self.rank = 0
         self.size = 0
-        """The number of members, or 0 if the box is not configured yet."""
+        """The number of ranks that vote, or 0 before `configure` has connected them."""
         self._hostname = hostname
         self._lock = threading.Lock()
         self._parent: socket.socket | None = None
@@ -107,10 +107,13 @@ class BallotBox:
     def configure(
         self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float, word: bytes | None = None
     ) -> None:
-        """Connect to the `size` members through `store` (host:port) under `prefix`, which must be new.
+        """Connect this rank to the other voting ranks, `size` in total.
 
-        `word` is a payload to exchange with all members; either all members or none must pass one.
-        Raise GroupError within `timeout_s` on failure, or Aborted immediately if `abort` is called meanwhile.
+        The ranks find each other through the rendezvous store at `store` (host:port). They use keys under
+        `prefix`, which must not have been used before. `word` is optional data to send to all ranks. Either
+        every rank passes it, or none does.
+
+        Raise GroupError within `timeout_s` on failure. Raise Aborted at once if `abort` is called meanwhile.
         """
         assert not self.size, "a ballot box can be configured only once"
         self.rank, self.size = rank, size
@@ -181,17 +184,20 @@ class BallotBox:
     def highest(self, values: Sequence[int], *, timeout_s: float | None = None) -> list[int]:
         """Return the element-wise maximum of all members' values; every member gets the same result.
 
-        Raise GroupError if the vote fails or takes longer than `timeout_s` (by default the box's timeout),
-        and Aborted after `abort`.
+        Raise GroupError if the vote fails or takes longer than `timeout_s` (by default the timeout given to
+        the constructor). Raise Aborted after `abort`.
         """
         return list(map(int, self._vote("q", values, max, timeout_s)))
 
     def total(self, value: float, *, timeout_s: float | None = None) -> float:
-        """Return the sum of all members' values, added in rank order. Errors are as for `highest`."""
+        """Return the sum of all members' values, added in rank order. Raise the same errors as `highest`."""
         return self.totals([value], timeout_s=timeout_s)[0]
 
     def totals(self, values: Sequence[float], *, timeout_s: float | None = None) -> list[float]:
-        """Return the element-wise sums, using as few votes as possible. Errors are as for `highest`."""
+        """Sum a list element-wise over all members, in as few votes as possible.
+
+        This method raises the same errors as `highest`.
+        """
         found: list[float] = []
         for start in range(0, len(values), _MOST_VALUES):
             part = values[start : start + _MOST_VALUES]
@@ -200,7 +206,7 @@ class BallotBox:
 
     @property
     def configured(self) -> bool:
-        """Return True if the box is ready for votes."""
+        """Return True if this rank is connected to its peers and can vote."""
         return self._over is None and self.size > 0
 
     def waiting_since(self) -> float | None:
@@ -243,8 +249,8 @@ class BallotBox:
         For example, this rank waits in its third all-reduce of the step. The neighbor started only two, and
         already waits for this rank's vote. Neither can continue.
 
-        `reduced` is the number of reductions to compare with. A waiting neighbor counts only if it has
-        started fewer. Any thread may call this method between two votes.
+        `reduced` is the number of all-reduces that a neighbor should have started. The result is True if a
+        neighbor is already voting and has started fewer. Any thread may call this method between two votes.
         """
         for sock in self._all() if self.configured else ():
             with suppress(OSError):
@@ -352,7 +358,7 @@ class BallotBox:
         self._cut()
 
     def close(self) -> None:
-        """Abort the box and close its sockets."""
+        """Interrupt any running vote, and close the sockets."""
         self.abort("the voting connections are closed")
         self._close_all()
 

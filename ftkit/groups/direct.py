@@ -51,8 +51,8 @@ _MOST_SPARE = 32
 class DirectWork(HalvedWork):
     """A pending sum of a small flat tensor, done with one all-to-all and a local addition.
 
-    The base class `HalvedWork` normally runs two collectives in a row. This class needs only one, and treats
-    the all-to-all as the second of the two.
+    The base class `HalvedWork` normally runs two collectives in a row. This class skips the first one, and
+    runs its all-to-all in place of the second.
     """
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:

@@ -37,16 +37,17 @@ from ftkit.groups.threads import process_ends
 logger = logging.getLogger(__name__)
 
 _TRIED_S = 0.002
-"""The CPU seconds that gloo's I/O thread gets to read from a connection that was shut down.
+"""How much CPU time gloo's I/O thread may use before a connection counts as stuck, in seconds.
 
-In this time the thread polls all its connections many times. If it has still read nothing, the connection
-counts as stuck.
+After an abort shuts a connection down, the thread should read the remaining bytes. This much time lets the
+thread poll every connection many times.
 """
 
 _SETTLED_S = 0.1
-"""The seconds to spend on identifying the socket or the thread of a new gloo device.
+"""How many seconds to wait when it is unclear which socket or thread belongs to a new gloo device.
 
-Other threads may create sockets or threads at the same moment. A short wait helps to tell them apart.
+They are identified by looking for what is new in the process. Other code may create a socket or a thread at
+the same moment, and a short wait helps to tell them apart.
 """
 
 _LOOK_S = 0.05
@@ -85,12 +86,12 @@ class _Device:
     def cut(self) -> bool:
         """Shut down all connections. Return True once gloo can no longer read from any of them.
 
-        Normally gloo notices the shutdown and closes each connection. A connection can also get stuck, which
-        is just as final.
+        Normally gloo notices the shutdown and closes each connection. A connection can also get stuck. gloo
+        never reads from a stuck connection again, so it counts as closed.
 
-        That happens if another operation fails while a message on this connection is partly received. gloo
-        then has no buffer for the rest of the message. It never reads the rest, never sees the connection
-        close, and polls endlessly.
+        A connection gets stuck if another operation fails while a message on this connection is partly
+        received. gloo then has no buffer for the rest of the message. It never reads the rest, never sees the
+        connection close, and polls endlessly.
 
         To detect this, the method watches the number of unread bytes. The connection is stuck if that number
         stays the same while gloo's thread uses `_TRIED_S` of CPU time.
@@ -176,7 +177,7 @@ def _let_others_finish(loop: int) -> None:
 
 
 def _new_listeners(before: set[int]) -> list[tuple[int, Descriptor]]:
-    """Return an (epoll instance, socket) pair for each listening socket that is not in `before`."""
+    """Return the listening sockets that are not in `before`, each as an (epoll instance, socket) pair."""
     return [
         (poller, target)
         for poller in sockets.pollers()
@@ -186,10 +187,10 @@ def _new_listeners(before: set[int]) -> list[tuple[int, Descriptor]]:
 
 
 def _new_loops(before: set[int]) -> list[int]:
-    """Return the IDs of the threads that are not in `before`, as candidates for gloo's I/O thread.
+    """Return the IDs of the threads that may be the I/O thread of a new gloo device.
 
-    If there are several new threads, wait briefly for one to take gloo's thread name, and return only the
-    threads with that name.
+    These are the threads that are not in `before`. If there are several, wait briefly until one has gloo's
+    thread name, and return only the threads with that name.
     """
     found = list(sockets.threads() - before)
     until = time.monotonic() + _SETTLED_S
@@ -271,9 +272,10 @@ class ProcessGroupGloo(ProcessGroup):
     """A gloo process group that can be aborted and formed again with different members.
 
     To choose where the group listens for peers, pass either `interface` (a network interface) or `hostname`.
-    Otherwise the group uses the interfaces in torch's variable `GLOO_SOCKET_IFNAME`. With several interfaces,
-    the collectives take turns, as in torch. Without that variable, the group listens on the local address
-    that this process uses to reach the rendezvous store. A `hostname` that can change may be a function.
+    Otherwise the group uses the interfaces in torch's variable `GLOO_SOCKET_IFNAME`. If it lists several
+    interfaces, the collectives alternate between them, as in torch. Without that variable, the group listens
+    on the local address that this process uses to reach the rendezvous store. If the address can change, pass
+    a function as `hostname`.
     """
 
     def __init__(
@@ -324,9 +326,10 @@ class ProcessGroupGloo(ProcessGroup):
         return _GlooSession(backend, devices, attempt)
 
     def _agree_on_interfaces(self, attempt: Attempt) -> list[str]:
-        """Return one interface for each device. gloo needs the same number of devices on all ranks.
+        """Return the network interface for each gloo device that this rank should create.
 
-        Rank 0 decides the number. A rank with fewer interfaces uses them more than once.
+        gloo needs the same number of devices on all ranks, so rank 0 decides the number. A rank with fewer
+        interfaces uses some of them more than once.
         """
         number = len(self._interfaces)
         if attempt.rank == 0:

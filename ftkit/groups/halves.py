@@ -1,4 +1,4 @@
-"""Run a reduction as two consecutive collectives, where the second sends values computed from the first."""
+"""Run an all-reduce as two collectives in a row, such as an all-to-all followed by an all-gather."""
 
 from __future__ import annotations
 

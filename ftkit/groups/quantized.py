@@ -112,8 +112,8 @@ def codec_of(quantize: Quantize) -> Codec | None:
 class QuantizedWork(HalvedWork):
     """A pending all-reduce that sends its values as int8 or int4.
 
-    Rounding changes the values. If `sent` is given, it is filled with what this rank really contributed to
-    the sum. The caller can use it to make up for the rounding error later (error feedback). The `sent`
+    Rounding changes the values. If the tensor `sent` is given, it receives this rank's values after rounding.
+    The caller can then compute the rounding error and compensate for it later (error feedback). The `sent`
     tensors of all ranks add up to the result.
     """
 

@@ -54,7 +54,7 @@ def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ..
 
 
 class Outcome(enum.Enum):
-    """What a check with one peer has shown."""
+    """The possible results of testing the network connection to one peer."""
 
     BOTH_WAYS = "each side can connect to the other"
     NOT_BACK = "this host can connect to the peer, but the peer cannot connect back"
@@ -63,7 +63,7 @@ class Outcome(enum.Enum):
 
 
 class Finding(NamedTuple):
-    """The result of a check with one peer."""
+    """The result of testing the network connection to one peer, with details of any failure."""
 
     outcome: Outcome
     address: str = ""
@@ -76,14 +76,20 @@ class Finding(NamedTuple):
 
 
 def check_with(stores: Mapping[str, str], own: Record) -> dict[str, Finding]:
-    """Ask the rendezvous stores of some peers to connect to each host of the replica group `own`."""
+    """Test whether other hosts can connect to the hosts of the replica group `own`.
+
+    The test asks the rendezvous servers of some peers to open those connections.
+    """
     addresses = _addresses(own)
     with ThreadPoolExecutor(len(stores)) as pool:
         return dict(zip(stores, pool.map(lambda store: _ask(store, addresses), stores.values()), strict=True))
 
 
 def is_surely_wrong(own: Record) -> bool:
-    """Return whether a group announces a loopback address, or an address that does not lead to the group."""
+    """Return whether the replica group `own` has announced an address that peers cannot use.
+
+    That is the case for a loopback address, and for an address to which even this process cannot connect.
+    """
     for host, port in _addresses(own):
         try:
             with net.dial(host, port, deadline=time.monotonic() + DIAL_S) as sock:

@@ -1,8 +1,8 @@
-"""Sum buckets across replica groups with different sharding layouts, with identical results on all ranks.
+"""Sum gradient buckets across replica groups that shard the model differently.
 
 For each bucket, one replica group does the addition. Each rank of that group receives the other groups'
 values for its own shard, adds them up, and sends the sums back. No rank ever holds more than its own shard,
-and each element is summed once.
+and each element is summed only once, so all groups get identical results.
 
 Two terms are used here. A "box" is a rectangular slice of a tensor. A "plane" is the set of ranks, drawn from
 all replica groups, that take part in the same reduction.

@@ -64,10 +64,10 @@ class Session(ABC):
 
     @abstractmethod
     def at_rest(self) -> bool:
-        """Return True if all pending operations are blocked inside the backend.
+        """Return True if no pending collective is making progress, because all are blocked in the backend.
 
-        A blocked operation is not writing to a tensor. An abort uses this to stop waiting for operations that
-        do not fail promptly.
+        After an abort, some collectives hang instead of failing. A hanging collective does not write to its
+        tensors. Once this method returns True, the abort can therefore finish without waiting for them.
         """
 
     def hush(self) -> None:
@@ -82,9 +82,9 @@ class Session(ABC):
         """Return the file descriptors that a forked child process must not keep open."""
 
     def forget_in_child(self) -> None:
-        """Keep this object alive forever. This is called in a forked child process.
+        """In a forked child process, make sure that this object is never freed.
 
-        torch's destructors would wait for threads that exist only in the parent.
+        Freeing it would hang, because torch's destructors wait for threads that exist only in the parent.
         """
         leak(self)
 
@@ -129,10 +129,10 @@ class Session(ABC):
                 self.failed(str(error))
 
     def ended(self, work: Work) -> None:
-        """Remove a collective from the pending list.
+        """Remove a finished collective from the list of pending collectives.
 
-        gloo completes a collective's future before it marks the Work as completed. Polling the Work could
-        therefore report a finished collective as still pending.
+        Polling `Work.is_completed()` is not enough for this. With gloo, it can still return False after the
+        collective's future has completed.
         """
         self._on_release.pop(work, None)
         with suppress(ValueError):  # Another thread has already removed it.
@@ -141,9 +141,9 @@ class Session(ABC):
     def free(self) -> None:
         """Destroy torch's process group by dropping the reference to it.
 
-        If an abort left an operation blocked, torch's destructor blocks until that operation times out. This
-        method lets the caller choose the thread that blocks. Work objects refer to this session, so the
-        destructor would otherwise run on whichever thread drops the last Work.
+        torch's destructor can block: it waits until any hanging collective times out. Call this method on a
+        thread that may block. Without the call, the destructor would run on whichever thread frees the last
+        Work object of this session.
         """
         self.backend = None
 
@@ -157,8 +157,8 @@ class Session(ABC):
     def on_release(self, work: Work, callback: Callable[[], None]) -> None:
         """Arrange for `callback` to run if an abort finishes while `work` is still pending.
 
-        The backend may leave such an operation blocked. The callback lets the caller fail the operation's
-        future without waiting. If an abort has already finished, the callback runs immediately.
+        A collective can hang in the backend even after an abort. The callback lets the caller fail the
+        collective's future anyway. If an abort has already finished, the callback runs immediately.
         """
         self._on_release[work] = callback
         if self.released:
@@ -167,9 +167,9 @@ class Session(ABC):
     def drain(self, timeout_s: float) -> bool:
         """Shut down the connections and wait until no operation can write to a tensor.
 
-        Return False on timeout. Usually all pending operations fail promptly. If the backend leaves an
-        operation blocked, the operation is abandoned once it can no longer write. Nothing waits for an
-        abandoned operation, which ends at its own timeout.
+        Return False on timeout. Usually all pending operations fail promptly, but some may hang in the
+        backend. This method waits for a hanging operation only until it can no longer write. The operation
+        then ends later, at its own timeout.
         """
         with self._draining:  # Two threads may abort at once.
             return self.released or self._drain(timeout_s)

@@ -1,10 +1,11 @@
 """Find and shut down the sockets of one gloo device or store, and close them in forked child processes.
 
-gloo and torch's store each drive their sockets with an epoll instance, and Linux lists the files that an
-epoll instance watches, with their inode numbers, in `/proc/self/fdinfo`. That list identifies exactly the
-sockets of one group, whatever other threads open and close meanwhile. A descriptor number alone is never
-trusted: the descriptor is duplicated first, and the duplicate's inode is checked. This module knows nothing
-about ranks, quorums or torch.
+gloo and torch's store each watch their sockets with an epoll instance. Linux lists the files that an epoll
+instance watches in `/proc/self/fdinfo`, with their inode numbers. That list identifies the sockets of one
+process group, even while other threads open and close files.
+
+A descriptor number can be reused for another file at any time. Each descriptor is therefore duplicated, and
+the duplicate's inode is checked before use. This module knows nothing about ranks, quorums or torch.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """Host the store at which the members of a quorum rendezvous.
 
-Each rendezvous has a room, named by its prefix. The store notifies all members when the last one has joined,
-keeps the values that they publish, notifies the remaining members when one disconnects, and deletes the room
-when the last one has left. torch's TCPStore is not used because it does a DNS lookup for every client, so
-each connection takes seconds when DNS is slow or absent. This module knows nothing about torch, gloo or etcd.
+The store keeps the values that the members publish, separately for each rendezvous. A prefix identifies the
+rendezvous. The store notifies the members when all have joined, and when one disconnects. It deletes the
+values when the last member has left.
+
+torch's TCPStore is not used because it does a DNS lookup for every client, so each connection takes seconds
+when DNS is slow or absent. This module knows nothing about torch, gloo or etcd.
 
 Only clients that know the store's token may join (see `transport.net`). The token is part of the address,
 which members read from etcd. A member's hello message is `prefix rank size`. All messages are msgpack lists
@@ -32,7 +34,10 @@ MOST_RANKS = 1 << 20
 _WILDCARDS = ("", "0.0.0.0", "::")
 _TOKEN_BYTES = 16
 DIAL_S = 2.5
-"""The seconds in which a tested address must accept a connection. This allows for a retransmitted packet."""
+"""How many seconds a connection attempt may take when an address is tested.
+
+The time is long enough for TCP to resend one lost packet.
+"""
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -191,7 +196,10 @@ class RendezvousStore:
 
 
 def _connect_back(peer: Peer, addresses: list[tuple[str, int]]) -> None:
-    """Connect to each address. Answer with the first address that fails and the error, or with None."""
+    """Test whether this host can connect to the addresses that a client has sent.
+
+    The reply holds the first address that fails and its error. It is None if all addresses work.
+    """
     failure = None
     for host, port in addresses:
         try:

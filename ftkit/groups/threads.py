@@ -1,8 +1,8 @@
 """Provide daemon threads that may call torch and are joined before the process exits.
 
-Before Python 3.14, a daemon thread that returns from torch during interpreter shutdown is terminated by
-unwinding its stack. torch's code forbids that, so the process dies of SIGABRT even if the training script
-succeeded. This module knows nothing about process groups.
+Before Python 3.14, a daemon thread that returns from torch during interpreter shutdown crashes the process.
+Python ends the thread by unwinding its stack, which torch's C++ code does not allow. The process then dies of
+SIGABRT, even if the training script succeeded. This module knows nothing about process groups.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 
 _LAST_WAIT_S = 10.0
-"""The maximum seconds to wait at exit for all `TorchThread`s, which normally need a second at most."""
+"""How many seconds to wait at exit for all `TorchThread`s. They normally finish within a second."""
 
 _ends = False
 

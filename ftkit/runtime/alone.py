@@ -27,11 +27,11 @@ class LoneKeeper(KeeperClient):
         """Do nothing, because there is no process to start."""
 
     def address(self) -> KeeperAddress:
-        """Return an empty address, because each rank of the group has its own `LoneKeeper`."""
+        """Return an empty address. No rank needs to connect, because each has its own `LoneKeeper`."""
         return KeeperAddress("", 0, "")
 
     def connect(self, address: KeeperAddress) -> None:
-        """Admit this replica group to a job of its own."""
+        """Start a job whose only member is this replica group."""
         self._on_message(msg.Welcome(job_token=uuid.uuid4().hex))
         self._on_message(msg.Stored(Totals(), run=""))
         # so that the rank never waits to hear from etcd

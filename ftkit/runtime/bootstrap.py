@@ -35,7 +35,7 @@ _starts = itertools.count()
 """The number of managers that this process has created."""
 
 _trainings: Counter[tuple[str, str]] = Counter()
-"""How many training runs this process has completed. The key is (job name, replica id).
+"""How many training runs this process has completed, for each (job name, replica id) pair.
 
 A script may train several times in a row, each time with a new `Manager`. The count tells the runs apart.
 """
@@ -57,7 +57,7 @@ class Bootstrap:
         transport_address: str,
         user_data: dict[str, str],
     ) -> None:
-        """Create the keeper's client, without starting anything."""
+        """Create the client for the sidecar process (the keeper), without starting that process."""
         self._settings = settings
         self._mailbox = mailbox
         self._state = state
@@ -65,7 +65,10 @@ class Bootstrap:
         self._user_data = user_data
         self.store: RendezvousStore | None = None
         self._local_store: RendezvousStore | None = None
-        """A store on loopback for the ranks of a group on one host, which works whatever its address is."""
+        """A rendezvous store on the loopback interface, for a replica group whose ranks share one host.
+
+        This store keeps working if the host's network address changes.
+        """
         self.group_store = ""
         """The address (host:port) of the rendezvous store of group rank 0."""
         self._group_store: object = None  # this reference keeps rank 0's server alive
@@ -76,8 +79,8 @@ class Bootstrap:
         self.may_be_left_out = False
         """Whether the script is able to skip this training run.
 
-        A script may train several times in a row. After a restart, the other replicas may already be in a
-        later run.
+        A script may train several times in a row. A restarted replica must skip the runs that its peers have
+        already finished.
         """
         self._layout: tuple[str, ...] = ()
         self._planned_replicas = 0
@@ -109,7 +112,11 @@ class Bootstrap:
             self._address = self._share(self.keeper.address() if settings.group_rank == 0 else None)
 
     def move(self, address: Address, transport_address: str) -> None:
-        """Host the store at the host's new address, and have the keeper announce the new addresses."""
+        """Switch to a new network address of this host.
+
+        The rendezvous store restarts at that address. The sidecar process (the keeper) then announces the new
+        addresses of the store and the transport to the other replicas.
+        """
         before, self._transport_address = self.store, transport_address
         if before is not None:
             self.store = RendezvousStore(*address)
@@ -118,10 +125,10 @@ class Bootstrap:
         self.keeper.send(Moved(transport=transport_address, rendezvous=rendezvous))
 
     def _share(self, address: KeeperAddress | None) -> KeeperAddress:
-        """Pass two addresses from rank 0 to the group's other ranks, through torchrun's store.
+        """Send two addresses from rank 0 to the other ranks of this replica group, through torchrun's store.
 
-        One address is that of the sidecar process (the keeper), and is returned. The other is that of the
-        rendezvous store.
+        They are the addresses of the sidecar process (the keeper) and of the rendezvous store. Return the
+        keeper's address.
         """
         settings = self._settings
         if settings.master_addr is None or settings.master_port is None:

@@ -80,9 +80,9 @@ class Collective:
     last: bool = False
     """Whether this is the last bucket of its backward pass."""
     divided_by: int = 1
-    """The number by which the caller has already divided the tensor.
+    """The number by which the caller has already divided the tensor, so that it is not divided twice.
 
-    The averaging takes this into account. `restore` writes undivided values, so the number is 1 afterwards.
+    The number is reset to 1 after `restore`, which writes undivided gradients.
     """
     codec: Codec | None = None
     """The quantization with which the tensor is sent, if any."""
@@ -92,7 +92,7 @@ class Collective:
     It receives this replica's values as they were sent, that is, with the rounding error of the quantization.
     """
     parts: Sequence[Part] = ()
-    """See `Connections.reduce`."""
+    """The parameter shards that the tensor contains. They are needed if the groups shard differently."""
     started: bool = False
     done: bool = False
     filled: torch.cuda.Event | None = None
@@ -160,7 +160,10 @@ class Collective:
             return self._future
 
     def hand_out(self) -> None:
-        """Release the result to the waiting threads, once. The caller must hold `owner.lock`."""
+        """Make the result available to the threads that wait for it. Later calls have no effect.
+
+        The caller must hold `owner.lock`.
+        """
         if not self.handed_out:
             self.handed_out = True
             if self._is_copy and self.done:
@@ -185,8 +188,8 @@ class Collectives:
         `on_error` is called with the first failure, on the thread that saw the failure.
 
         `gate` is called when all gradients of a backward pass are averaged. It returns whether the script may
-        use these averages. Its argument is a function that tells whether the averages are still valid. If
-        `gate` returns False, a call of `resume` or `fail` follows.
+        use the averages. It receives one argument: a function that checks whether the averages are still
+        valid. If `gate` returns False, the owner of the queue must later call `resume` or `fail`.
         """
         self._launch = launch
         self._on_error = on_error
@@ -200,14 +203,14 @@ class Collectives:
         """
         self.lock = threading.RLock()
         self._calls: list[Collective] = []
-        """The reductions whose results have not been released; this list keeps their tensors alive."""
+        """The all-reduces that the caller has no result for yet. The list keeps their tensors alive."""
         self._unproven: deque[Work] = deque()
         """The all-reduces whose results were handed out while the GPU may still be running them.
 
         They can still fail, so `drain` waits for them at the end of the step.
         """
         self._is_launching = False
-        """Whether a launch is running. A launch waits for the peers while the process group connects."""
+        """Whether a thread is starting an all-reduce. That can block while the process group connects."""
         self._generation = 0
         self._handed_out = False
         self._broken_off = False
@@ -215,7 +218,10 @@ class Collectives:
         self.moved_at = time.monotonic()
         """When a reduction was last started or finished (monotonic clock)."""
         self._squares: list[float | HostCopy] = []
-        """The sums of squares of samples from this step's averaged gradients; see `finite`."""
+        """The sums of squares of some elements of this step's averaged gradients.
+
+        `finite` uses them to detect NaN and infinity.
+        """
         self.failed = False
         self.paused = False
         """Whether new all-reduces are queued instead of started.
@@ -273,7 +279,7 @@ class Collectives:
         return call
 
     def collect(self, calls: list[Collective]) -> None:
-        """Wait for the given all-reduces and release their results; failures go to `on_error`."""
+        """Wait for the given all-reduces, and make their results available. Report failures to `on_error`."""
         with self.lock:
             if self.paused or self.failed:
                 return
@@ -305,9 +311,9 @@ class Collectives:
                 self._hand_out(calls)
 
     def collect_later(self, call: Collective) -> None:
-        """Arrange for the result of `call` to be released when its all-reduce finishes.
+        """Make the result of `call` available as soon as its all-reduce finishes, without waiting here.
 
-        This method does not wait. The release runs on a thread of the communication backend.
+        A thread of the communication backend does that in a callback.
         """
         work, generation = call.work, self._generation
         if work is None or _is_ordered(call):
@@ -364,7 +370,7 @@ class Collectives:
             self._unproven.popleft()
 
     def _collect_held(self) -> None:
-        """Collect the buckets of a backward pass, if all of them have been sent."""
+        """Wait for the gradient buckets of a backward pass, but only if the last bucket has been sent."""
         with self.lock:
             held = [call for call in self._calls if call.held]
         if held and held[-1].last:
@@ -477,25 +483,27 @@ class Collectives:
 def _is_ordered(call: Collective) -> bool:
     """Return whether the CPU can skip waiting for this all-reduce.
 
-    It can if later GPU work on the CUDA stream waits for the result anyway. The CPU always waits for gradient
-    buckets.
+    The CPU need not wait if the CUDA stream already makes later GPU work wait for the result. Gradient
+    buckets are an exception: the CPU always waits for them.
     """
     return not call.held and call.work is not None and in_stream_order(call.work)
 
 
 def _waits_in_stream(call: Collective, work: Work) -> bool:
-    """Return whether the CUDA stream should wait for `work` before the CPU waits for any all-reduce.
+    """Return whether `work.wait()` should be called early, before the CPU blocks on any all-reduce.
 
-    A bucket needs this only if it is reduced by two collectives, because `wait` launches the second one. The
-    CPU would otherwise wait for the GPU twice per bucket.
+    That call makes only the CUDA stream wait. A gradient bucket needs the early call only if it is reduced by
+    two collectives, because `wait` launches the second one. Without the early call, the CPU would wait for
+    the GPU twice per bucket.
     """
     return in_stream_order(work) and (not call.held or isinstance(work, HalvedWork))
 
 
 def _sums_of_squares(buckets: list[torch.Tensor]) -> list[float | HostCopy]:
-    """Return the sums of squares of samples from the buckets, without waiting for a GPU.
+    """Return the sums of squares of some elements of the gradient buckets, to detect NaN and infinity.
 
-    The buckets on a GPU share one sum for each dtype, so that few kernels are launched.
+    The CPU does not wait for the result. GPU buckets of the same dtype share one sum, which saves kernel
+    launches.
     """
     sums: list[float | HostCopy] = []
     on_gpu: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}

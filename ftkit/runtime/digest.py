@@ -30,9 +30,9 @@ An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be 
 """
 
 KnownSum = Callable[[torch.Tensor], int | None]
-"""A function that returns the sum of a tensor's memory if that is known without reading the tensor.
+"""A function that looks up the cached sum of a tensor's memory, or returns None if there is none.
 
-A hash does not depend on which sums are known.
+The cache only saves time. The hash is the same with or without it.
 """
 
 WRAP = 1 << 62
@@ -107,9 +107,9 @@ def total(
     The caller adds the parts of all ranks of the replica group modulo `WRAP`. This function takes several
     times as long as `digest`.
 
-    `counts(parameter, tensor)` returns True if this rank is responsible for hashing `tensor`. That tensor is
-    either the parameter itself or a part of the parameter's optimizer state. `remember(tensor, function)` may
-    return an earlier result of the function for a tensor that has not changed.
+    `counts(parameter, tensor)` returns True if this rank should hash `tensor`, which is the parameter or a
+    part of its optimizer state. `remember(tensor, function)` returns `function(tensor)`, and may use a cached
+    result if the tensor has not changed.
     """
     found = 0
     with torch.no_grad():
@@ -195,7 +195,7 @@ def _flat(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _sum(tensor: torch.Tensor) -> torch.Tensor:
-    """Sum a tensor's memory as 8-byte integers, which is fast and usually needs no copy."""
+    """Read a tensor's memory as 8-byte integers, and add them up. This is fast and usually needs no copy."""
     flat = _flat(tensor).view(torch.uint8)
     if flat.storage_offset() % 8:
         flat = flat.clone()

@@ -54,7 +54,7 @@ def running_script() -> FrameType | None:
 
 
 def has_run_to_its_end(script: FrameType | None) -> bool | None:
-    """Return, during interpreter shutdown, whether the script has reached its last line.
+    """Return whether the script has run to its last line. Call this during interpreter shutdown.
 
     Return None if the script has called `sys.exit` or if the answer is unknown. `script` is an earlier result
     of `running_script`.
@@ -77,7 +77,7 @@ def has_crashed() -> bool:
 def before_thread_pools_close(function: Callable[..., None], *arguments: object) -> None:
     """Call `function` at interpreter exit, earlier than `atexit` would.
 
-    The clients of object stores need `concurrent.futures`, which refuses work once `atexit` handlers run.
+    Cloud storage clients use `concurrent.futures`, which no longer accepts work when `atexit` handlers run.
     """
     importlib.import_module("concurrent.futures.thread")  # It must register first, so that it runs later.
     pid = os.getpid()

@@ -18,9 +18,9 @@ from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
 
 QUIET_S = 1.5
-"""A gap between keeper heartbeats of this many seconds suggests that this process was suspended.
+"""The gap between two heartbeats, in seconds, from which this process assumes that it was suspended.
 
-Heartbeats normally arrive twice a second.
+The sidecar process (the keeper) normally sends two heartbeats per second.
 """
 OLD_S = 0.25
 """For how many seconds messages are treated as possibly outdated after this process resumes.
@@ -67,16 +67,16 @@ class Mailbox:
         self._suspects: dict[int, tuple[tuple[str, ...], float]] = {}
         """The replicas that may be dead, because their etcd keys have disappeared.
 
-        Each recent quorum id maps to the names of these replicas and the time of the report.
+        The key is the id of a recent quorum. The value holds the replicas' names and the time of the report.
         """
         self.gone = False
         self._last_word = time.monotonic()
         """The time of the last response from etcd. The value survives a restart of the keeper process."""
         self._heartbeat = math.inf
-        """The time of the keeper's last heartbeat.
+        """The time of the last heartbeat from the sidecar process (the keeper).
 
-        The value is infinite if no heartbeat has arrived yet or the keeper is down. `catch_up` then does not
-        wait.
+        The value is infinite before the first heartbeat and while the keeper is down. This stops `catch_up`
+        from waiting for a heartbeat that will not come.
         """
         self._awake_since = -math.inf
         """When this process last resumed from what looked like a suspension.
@@ -128,7 +128,7 @@ class Mailbox:
             self.on_leave(message.what)
 
     def fail(self, error: Exception) -> None:
-        """Record that the keeper is lost and cannot be restarted."""
+        """Record that the sidecar process (the keeper) is gone and cannot be restarted."""
         with self._changed:
             self._end(KeeperError(str(error)))
             self._changed.notify_all()

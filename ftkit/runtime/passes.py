@@ -48,7 +48,10 @@ class Passes:
     """
 
     def __init__(self, timer: StepTimer | None = None) -> None:
-        """Create a record without any wrappers. It tells `timer` when the script may fetch a batch."""
+        """Create an empty record.
+
+        `timer` is told about the intervals between passes, in which the script may be loading a batch.
+        """
         self.timer = timer or StepTimer()
         self._has_several_passes = False
         """Whether a forward pass has ever followed a backward pass within one step."""
@@ -73,9 +76,10 @@ class Passes:
         """The callbacks that run when the script discards gradients of the current step."""
         self.replicas: list[Replica] = []
         self._received: tuple[int, Sequence[object]] = (0, ())
-        """The model wrappers' metadata that another replica has last sent to this one.
+        """The metadata of the model wrappers, as last received from another replica.
 
-        The first item is the value of `step` at that time. The second item has one entry for each wrapper.
+        The value is a pair: the value of `step` when the metadata arrived, and a list with one entry per
+        wrapper.
         """
         self.turns = Turns()
         self.updates = Updates(self)
@@ -85,7 +89,10 @@ class Passes:
         """Reset the record for a new step."""
         self.step += 1
         self.num_forwards = 0
-        """The number of training forward passes; it stays 0 if the script calls only submodules."""
+        """The number of training forward passes in this step.
+
+        It stays 0 if the script calls the model's submodules directly.
+        """
         self.num_ended = 0
         """The number of forward passes whose backward pass has completed."""
         self.num_begun = 0
@@ -118,7 +125,7 @@ class Passes:
         self.taken = 0
         """A number that identifies how far the data loaders have read, including this step.
 
-        The replicas compare the number at the end of the step. It must be the same on all of them.
+        The replicas compare this number at the end of the step, to check that they agree on the position.
         """
         self.computes = True
         """Whether this step computes gradients.
@@ -150,8 +157,8 @@ class Passes:
     def received_for(self, replica: Replica) -> object:
         """Return the metadata that another replica has sent for the model wrapper `replica`.
 
-        Wrappers are matched by the order of their registration. The result is None unless the metadata has
-        just arrived.
+        Wrappers are matched by the order of their registration. The metadata is available only until the end
+        of the first step after its arrival. At other times, the result is None.
         """
         step, states = self._received
         index = self.replicas.index(replica)
@@ -207,9 +214,9 @@ class Passes:
         self.computes = False
 
     def add_position(self, position: int) -> None:
-        """Add a number that identifies a data loader's position to `taken`.
+        """Record a data loader's position, encoded as a number, in the attribute `taken`.
 
-        The commit vote checks that `taken` is equal on all replicas.
+        At the end of the step, the replicas check that `taken` is the same on all of them.
         """
         self.taken += position
 
@@ -222,17 +229,17 @@ class Passes:
         self.by_script += num_elements
 
     def reset_averaged(self, num_elements: float = 0.0) -> None:
-        """Reset the count of tensor elements that the script has averaged (`by_script`) to `num_elements`.
+        """Set the count of tensor elements that the script has averaged back to `num_elements`.
 
-        This removes ftkit's own all-reduces from the count.
+        ftkit calls this after its own all-reduces, so that they are not attributed to the script.
         """
         self.by_script = num_elements
 
     def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
-        """Return whether the gradient of a shared parameter comes only from another wrapped model.
+        """Return whether a shared parameter got its gradient only through another wrapped model.
 
-        Two wrapped models may share `parameter`. The result is True if the backward pass with the id `number`
-        ran through the other model, and not through the model of `replica`.
+        Two wrapped models may share `parameter`. The result is True if the backward pass ran through the
+        other model, but not through the model of `replica`. `number` is the id of that backward pass.
         """
         return replica.came != number and any(
             other.came == number and parameter in other.parameters for other in self.replicas

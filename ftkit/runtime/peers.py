@@ -61,10 +61,10 @@ class Peers:
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
         self.apply_round: Callable[[], bool] = lambda: False
-        """A callback that applies the result of the last synchronization to this replica.
+        """A callback that applies the result of the last synchronization to this replica's parameters.
 
-        It is used if the other replicas committed that result, but this replica missed the decision. It
-        returns False if this replica does not have the result.
+        It is needed when the other replicas have committed the result, but a failure kept this replica from
+        learning that. The callback returns False if this replica does not have the result.
         """
         self.checkpoints = quorums.checkpoints
         self._step = step
@@ -99,7 +99,7 @@ class Peers:
     def greet(self, values: Sequence[int]) -> list[int]:
         """Wait until every replica has the current state, and mark this rank as training.
 
-        The wait is an all-reduce of `values` with MAX. Its result is returned.
+        The wait is implemented as an all-reduce of `values` with MAX. Return the result of that all-reduce.
         """
         greatest = self.in_group(self.agree(values))
         self._rank.rest()
@@ -107,11 +107,13 @@ class Peers:
         return greatest
 
     def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:
-        """Send the script's state from a replica that has trained to replicas that have just joined.
+        """Copy the script's own state, such as its inner optimizer, to the replicas that have just joined.
 
-        `old` says that this replica has trained. `new` says that this replica has just joined. `ask` runs the
-        script's save or load function on the training thread. Apart from that call, training continues. A
-        failure only logs a warning.
+        The state comes from a replica that has already trained. `old` is True on such a replica, and `new` is
+        True on a replica that has just joined.
+
+        `ask` runs the script's save or load function on the training thread. Training pauses only for that
+        call. If the copy fails, a warning is logged and training continues.
         """
         quorums, inner = self._step.quorums, self.inner
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
@@ -164,9 +166,9 @@ class Peers:
         )
 
     def can_move_on(self) -> bool:
-        """Return whether a new set of replicas is ready to take over.
+        """Return whether the next quorum (set of replicas) is ready, so that this replica can switch to it.
 
-        The switch happens at a commit vote.
+        The replicas switch together when they next vote on a synchronization.
         """
         return self._step.quorums.enterable() is not None
 
@@ -182,9 +184,9 @@ class Peers:
     # -- the other ranks of this group ---------------------------------------------------------------
 
     def in_group(self, values: Sequence[int], *, comes_late: bool = False) -> list[int]:
-        """Return the elementwise maximum over the ranks of this group.
+        """All-reduce with MAX over the ranks of this replica group, and return the result.
 
-        `comes_late` means that the other ranks may take hours to make this call.
+        Set `comes_late` if the other ranks may take hours to reach this call. A longer timeout then applies.
 
         Raises:
             FtkitError: another rank has exited, so this rank must exit too. A graceful exit raises `Left`.
@@ -203,12 +205,12 @@ class Peers:
         return bool(self._step.signalled)
 
     def leave_within(self, seconds: float) -> None:
-        """Keep this replica in the job for `seconds`, and then let it leave."""
+        """Make this replica leave the job after `seconds` seconds."""
         self._step.stays_until = time.monotonic() + seconds
         self._step.signalled = self._step.signalled or "another rank of the group leaves"
 
     def stop(self, *, finished: bool) -> None:
-        """Interrupt every wait for peers, because training has ended on this replica. Safe on any thread."""
+        """Interrupt all waits for peers, because training has ended here. Any thread may call this."""
         quorums, why = self._step.quorums, "training has ended"
         if not finished and self._connections.group_votes is not None:
             self._stopped = True
@@ -223,8 +225,8 @@ class Peers:
     def let_go_on(self) -> None:
         """Record that this replica's synchronization thread has stopped.
 
-        If the other replicas keep training, the watchdog makes this replica leave. They then do not wait for
-        it.
+        The watchdog then removes this replica from the job if the other replicas keep training. Otherwise
+        they would wait for it.
         """
         self._step.has_ended = self.has_ended = True
 
@@ -271,7 +273,10 @@ class Peers:
         return greatest
 
     def total(self, value: float) -> float:
-        """Return the sum of `value` over all replicas. Call this after `start_round`. Raises like `agree`."""
+        """Return the sum of `value` over all replicas. Call this after `start_round`.
+
+        Raise GroupError if the current set of replicas (the quorum) has ended.
+        """
         try:
             # Use the long timeout, because a replica may be running an evaluation before its snapshot.
             return self._connections.votes.total(value, timeout_s=self._quorum_timeout_s)
@@ -285,9 +290,10 @@ class Peers:
         codec: Codec | None = None,
         sent: Sequence[torch.Tensor | None] | None = None,
     ) -> None:
-        """All-reduce tensors in place, with a few in flight at a time. Raises like `total`.
+        """All-reduce tensors in place, a few at a time. Raise GroupError if the quorum has ended.
 
-        See `ftkit.groups.quantized.QuantizedWork` for `codec` and `sent`.
+        `codec` selects a quantization. If the tensors `sent` are given, they receive this replica's values
+        after quantization.
         """
         collectives = self._step.collectives
         in_flight: deque[Collective] = deque()
@@ -316,9 +322,9 @@ class Peers:
     def settle(self, version: Version) -> bool:
         """Try to catch up to `version` without a download, and return True on success.
 
-        A failure can make this replica miss the outcome of a commit vote. The other replicas can commit only
-        if this replica voted yes. So this replica already has the complete all-reduce result, and only needs
-        to apply it.
+        A failure can keep this replica from learning that a synchronization was committed. A commit needs
+        this replica's vote, so the replica must have finished the all-reduce. It therefore has the result,
+        and only needs to apply it.
         """
         whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
         if not whole or version != self._attempted or not self.apply_round():
@@ -328,7 +334,7 @@ class Peers:
 
 
 def hand_over(load: Load, state: dict[str, object]) -> None:
-    """Pass a peer's state to the script's load function, if the state has arrived."""
+    """If a peer's state has arrived, load it with the script's load function."""
     if "state" in state:
         try:
             load(state["state"])

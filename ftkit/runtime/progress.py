@@ -49,15 +49,15 @@ class ProgressReporter:
         self._write()
 
     def watched_by(self, thread_id: int) -> None:
-        """Record the operating system's id of the watchdog thread.
-
-        That thread calls `pending`.
-        """
+        """Record the operating system's id of the watchdog thread, which reports the pending collectives."""
         self._now.watchdog = thread_id
 
     @property
     def section(self) -> tuple[bytes, float]:
-        """The name and time limit of the current `Manager.section`. Without one, the name is empty."""
+        """The name and time limit of the `Manager.section` block that the script is in.
+
+        Outside such a block, the name is empty.
+        """
         return self._now.section, self._now.section_s
 
     def enter_section(self, name: bytes, limit_s: float) -> None:
@@ -81,7 +81,10 @@ class ProgressReporter:
         self._go_on()
 
     def transfer(self, done: int, total: int) -> None:
-        """Record how many of the `total` bytes of a long state transfer have arrived; zeros when it ends."""
+        """Record how many of the `total` bytes of a long state transfer have arrived.
+
+        Pass two zeros when the transfer ends.
+        """
         self._now.transfer_done, self._now.transfer_total = done, total
         self._write()
 

@@ -81,9 +81,9 @@ class StateRegistry:
         self.checksums = Checksums()
         """The remembered checksums of large tensors that do not change."""
         self._has_looked = False
-        """Whether the state was checked for a missing scheduler."""
+        """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
-        """The callbacks that bring the parts into a consistent state before any of them is saved."""
+        """The callbacks that run before the training state is saved, to make its parts consistent."""
         self.in_callback = False
         """Whether one of the script's callbacks is saving or loading a part."""
         self.received = False
@@ -150,7 +150,9 @@ class StateRegistry:
         """Return whether loading `state` would change the structure of the models or optimizers.
 
         That is the case if `state` has other modules, parameters or parameter groups than this replica.
-        `own` may be this replica's current result of `save`. Equal descriptions then need no comparison.
+
+        To speed up the check, pass this replica's own state, from `save`, as `own`. If both states describe
+        the same structure, the models need not be inspected.
         """
         if own is not None and _structure_of(state) == _structure_of(own):
             return False
@@ -166,8 +168,8 @@ class StateRegistry:
         """Restore the structure of the models and optimizers, then pass each part its received state.
 
         `is_rebuild` says whether the received state has different modules, parameters or parameter groups. If
-        so, the load callbacks run twice. All ranks of a replica group must therefore pass the same value
-        (H5). By default, this rank computes the value on its own.
+        so, the load callbacks run twice. The callbacks may use collectives, so all ranks of a replica group
+        must pass the same value (invariant H5). By default, this rank computes the value on its own.
 
         Raises:
             JobMismatch: the state does not fit, and a retry would not change that.
@@ -212,12 +214,13 @@ class StateRegistry:
         return {name: map_tensors(part, detach) for name, part in state.items()}
 
     def _let_script_rebuild(self, state: Mapping[str, object]) -> None:
-        """Call the script's `load_state_dict` before restoring the structure, and ignore errors.
+        """Give the script a chance to change the model's structure itself, by calling its `load_state_dict`.
 
-        A script may change the model's structure itself while loading, and must do so for anything that ftkit
-        cannot rebuild. If ftkit restored the structure first, such a script would apply its change twice. For
-        other scripts this call is expected to fail. The callbacks get copies of the containers, because they
-        may remove entries.
+        Some scripts make structural changes while loading, including changes that ftkit cannot reproduce.
+        This call must come before ftkit restores the structure, or such a change would be applied twice.
+
+        With other scripts, the call is expected to fail, so errors are ignored. The callbacks get copies of
+        the state's dicts and lists, because they may remove entries.
         """
         with self._calling():
             for name in sorted(self._parts):
@@ -278,7 +281,7 @@ class StateRegistry:
         return digest(self._parameters(), self._optimizers, self.divergence.exempt, self.checksums.total)
 
     def examine(self, highest: Highest, *, is_up_to_date: bool) -> None:
-        """Find the tensors that differ between the members; all members call this together."""
+        """Find out which tensors differ between the replicas. All replicas must call this together."""
         self.checksums.forget()  # the heal that follows must compare the memory itself
         self.divergence.examine(self._models, self._optimizers, highest, is_up_to_date=is_up_to_date)
 
@@ -293,7 +296,7 @@ class StateRegistry:
         return [p for model in self._models.values() for p in model.parameters()]
 
     def trained(self) -> list[torch.Tensor]:
-        """Return the parameters and the optimizers' tensors, which normally change only in an update."""
+        """Return the parameters and optimizer state, which normally change only in an optimizer step."""
         states = (state for optimizer in self._optimizers for state in optimizer.state.values())
         values = (value for state in states if isinstance(state, Mapping) for value in state.values())
         return [*self._parameters(), *(value for value in values if isinstance(value, torch.Tensor))]
@@ -302,7 +305,8 @@ class StateRegistry:
         """Return a hash of this rank's sharding layout, and store this rank's shards in `boxes`.
 
         The result is empty if all replica groups must use the same layout. `ranks` is the number of ranks in
-        this group. The result is cached, because training may be using the models during a later call.
+        this group. The result is cached, so that later calls need not read the models while training uses
+        them.
         """
         if self._cut is None:
             known = self._optimizers and all(map(is_elementwise, self._optimizers))
@@ -417,5 +421,5 @@ def reshard(model: torch.nn.Module) -> None:
 
 
 def fingerprint(layout: tuple[str, ...]) -> str:
-    """Return a short hash of the lines from `StateRegistry.layout`. Without lines, return ""."""
+    """Return a short hash of the model description from `StateRegistry.layout`, or "" if it is empty."""
     return hashlib.sha256("\n".join(layout).encode()).hexdigest()[:32] if layout else ""

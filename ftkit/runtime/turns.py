@@ -1,4 +1,4 @@
-"""Determine at which steps a replica may join a loop that alternates between optimizers, as in a GAN.
+"""Decide when a replica may join a training loop that alternates between optimizers, as in a GAN.
 
 A joining replica starts at the top of the loop, with the first optimizer. If its peers continued with the
 second optimizer, the replicas would average the gradients of different parameters.
@@ -14,15 +14,16 @@ PATIENCE = 100
 The limit is needed because the script may never return to its first optimizer.
 """
 ALONE = 20
-"""A lower limit than `PATIENCE`, used while only the first of several optimizers has stepped.
+"""How many optimizer steps a joining replica waits if only the first of several optimizers has stepped.
 
-The script may be training two models one after the other. The loop then never alternates.
+This limit is lower than `PATIENCE`, because such a script may never alternate between its optimizers. It may
+be training two models one after the other.
 """
 RECENT = 64
 """How many recent optimizer steps are used to predict the end of a loop iteration.
 
-Some scripts add an extra step to only some iterations. A position in the loop therefore counts as the end
-only if no recent iteration continued past that position.
+A script may run an extra optimizer step in only some iterations. ftkit therefore assumes that an iteration
+has ended only if none of the recent iterations continued past the same point.
 """
 
 
@@ -40,9 +41,9 @@ class Turns:
         0 means that the step starts a new iteration. New replicas may join only then.
         """
         self._knows_top = False
-        """Whether the loop was seen to start over, with the first optimizer stepping after another one."""
+        """Whether the training loop has ever returned to its first optimizer after using another one."""
         self.optimizers: WeakSet[object] = WeakSet()
-        """The optimizers whose `step()` is a training step of its own, with its own commit vote.
+        """The optimizers that do not share their training step with another optimizer.
 
         The set holds only weak references.
         """
@@ -54,11 +55,14 @@ class Turns:
         has stepped.
         """
         self._ends: dict[tuple[int, int], bool] = {}
-        """Maps a position in the loop (see `_place`) to whether a new iteration followed it last time."""
-        self._goes_on: dict[tuple[int, int], int] = {}
-        """Maps a position in the loop (see `_place`) to when an iteration last continued past it.
+        """For each position in the training loop, whether the iteration ended there the last time.
 
-        The time is a value of `_num_votes`.
+        `_place` describes how a position is represented.
+        """
+        self._goes_on: dict[tuple[int, int], int] = {}
+        """For each position in the training loop, the last time that an iteration continued past it.
+
+        The time is counted in commit votes (`_num_votes`). `_place` describes how a position is represented.
         """
         self._num_votes = self._waits = 0
 
@@ -66,15 +70,16 @@ class Turns:
     def has_top(self) -> bool:
         """Whether the script cycles through several optimizers, as a GAN does.
 
-        That is known once the first optimizer steps after another one. During the first `ALONE` commit votes,
-        having several optimizers is enough.
+        The value becomes True once the first optimizer steps after another one. At the start of training,
+        that cannot have happened yet. For the first `ALONE` steps, any script with several optimizers is
+        therefore assumed to cycle.
         """
         return len(self.optimizers) > 1 and (self._knows_top or self._num_votes < ALONE)
 
     def merge(self, optimizer: object) -> None:
-        """Remove `optimizer` from the observed cycle.
+        """Remove `optimizer` from the recorded order in which the script calls its optimizers.
 
-        It steps in the same training step as another optimizer, so it has no turn of its own.
+        This is for an optimizer that shares its training step with another optimizer.
         """
         self.optimizers.discard(optimizer)
         if len(self.optimizers) < 2:

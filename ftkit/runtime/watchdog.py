@@ -1,6 +1,7 @@
-"""A thread that checks for expired leases, loss of etcd and stuck collectives while training is blocked.
+"""A thread that notices failures while the training thread is blocked.
 
-It only aborts work in flight. The recovery that follows runs on the training thread.
+It checks for expired etcd leases, a lost connection to etcd, and stuck collectives. It only aborts the
+running operations. The training thread then does the recovery.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ For example, this rank may wait for gradients while another replica waits for a 
 BLOCKED_S = 0.5
 """After how many seconds of waiting for other replicas a rank is reported as blocked.
 
-A blocked rank is not treated as hung. Redoing an all-reduce after a replica's death causes only shorter
-waits.
+The report keeps the rank from being mistaken for a hung one. The short waits during the recovery from a
+replica's death stay below this limit.
 """
 
 LAST_WORD_S = 1.2
@@ -103,11 +104,10 @@ class Watchdog:
             os._exit(1)
 
     def _let_go_on(self) -> None:
-        """Leave the job if LocalSGD or DiLoCo has finished here and the other replicas need to move on.
+        """Leave the job if this replica has finished LocalSGD or DiLoCo training and is holding up its peers.
 
-        That is the case when another replica keeps training, or when the quorum ends. Until then, this
-        replica stays in the job. If all finished replicas left at once, a restarting replica would train
-        again from the beginning.
+        A finished replica leaves when another replica keeps training, or when the quorum ends. It does not
+        leave earlier, because a replica that restarts into an empty job would train again from the beginning.
         """
         step, quorums = self._step, self._step.quorums
         if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):
@@ -129,8 +129,8 @@ class Watchdog:
     def _stalled_suspect(self) -> str | None:
         """Return a reason to abort if another replica seems to be dead, or else None.
 
-        Two signs are required (I7). The replica's etcd lease has expired, and the collectives make no
-        progress.
+        Two signs are required (invariant I7). The replica's etcd lease has expired, and the collectives make
+        no progress.
         """
         suspects, since = self._suspects()
         if not suspects or self._step.rank.joins:  # a joining replica waits for a step that may be long

@@ -35,10 +35,10 @@ from transport.source.offer import OFFER
 logger = logging.getLogger(__name__)
 
 ATTEMPTS = 3
-"""How often the copy is attempted before this replica requests a quorum without it."""
+"""How many times a new replica tries to download the unchanged tensors before it joins without them."""
 
 ANSWER_S = 2.0
-"""How many seconds the keeper may take to say which replicas are training."""
+"""How many seconds to wait for the sidecar process (the keeper) to list the replicas that are training."""
 
 REFRESH_S = 2.0
 """The seconds between two checks of whether the copied tensors are out of date.
@@ -77,9 +77,10 @@ class CopyAhead:
         self.has_checkpoint: Callable[[], bool] = lambda: False
         """A callback that returns whether the job has a checkpoint from which this replica can resume."""
         self.needs_checkpoint = False
-        """Whether this rank counts as untrained although a copy has overwritten some of its tensors.
+        """Whether this rank must load a checkpoint or receive a peer's state before it trains.
 
-        The rank must then load a checkpoint or heal before it trains.
+        This is set if a download has overwritten some of the rank's tensors, and no peer is left to send the
+        rest. The rank then reports itself as untrained, although its initial state is no longer intact.
         """
         self.source_seen_at = -math.inf
         """The monotonic time at which a replica with the current state last answered."""
@@ -90,7 +91,7 @@ class CopyAhead:
 
         While the block runs, a background thread keeps the copies up to date.
 
-        Nothing is copied on a replica that has already been in a quorum. Copying overwrites the replica's
+        A replica that has already been a member of the job copies nothing. The copy would overwrite its
         tensors, and the job may still need their values.
         """
         survey, rank, mailbox = self._survey, self._rank, self._mailbox

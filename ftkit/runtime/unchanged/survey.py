@@ -30,7 +30,7 @@ from transport.threadpool import Task, ThreadPool
 logger = logging.getLogger(__name__)
 
 MIN_TOTAL = 16 << 20
-"""The smallest total size of a rank's large tensors, in bytes, for which they are tracked.
+"""The minimum total size of a rank's large tensors, in bytes, at which ftkit looks for unchanged ones.
 
 A smaller amount is not worth copying before a replica joins.
 """
@@ -89,17 +89,20 @@ class Survey:
         self.frozen: list[Region] = []
         """The large parameters that had `requires_grad=False` at the start.
 
-        They are listed separately from `regions`, because the script may leave them out of the state that it
-        saves.
+        They may be missing from `regions`, because a script may leave frozen parameters out of its saved
+        state.
         """
         self.skips_step = False
-        """Whether to do no work after the next step, because that step follows a join and is slow."""
+        """Whether to skip the search for unchanged tensors after the next step.
+
+        The first step after a replica joins is already slow, and the search would add to that.
+        """
         self._has_saved = False
         self._candidates: dict[object, _Candidate] = {}
         self._offered: dict[str, object] = {}
         self._num_surveys, self._next = 0, 0.0
         self._pool = ThreadPool()
-        """The thread that hashes. Starting a new thread each time would block the training thread."""
+        """A reusable thread for hashing. Starting a new thread each time would block the training thread."""
         self._task: Task | None = None
 
     def begin(self) -> None:
@@ -117,10 +120,10 @@ class Survey:
             logger.debug("could not save the state before joining, so nothing is copied ahead: %r", error)
 
     def saved(self, state: object) -> None:
-        """Update `regions` from a training state that was just saved.
+        """Look for large tensors in a training state that was just saved, and update `regions`.
 
-        This happens only if a known tensor has been freed or moved, for example because the script has
-        replaced it.
+        This is done only if a known tensor has been freed or moved, for example because the script replaced
+        it.
         """
         if not all(region.exists for region in self.regions.values()):
             self._note(state)
@@ -131,7 +134,10 @@ class Survey:
         self.regions = regions if _if_large(list(regions.values())) else {}
 
     def step_ended(self) -> None:
-        """Run a survey if one is due. Call this on the training thread after a committed step."""
+        """Search for unchanged tensors if a search is due.
+
+        Call this on the training thread after a committed step.
+        """
         if self.skips_step:
             self.skips_step = False
             return
@@ -194,8 +200,8 @@ class Survey:
     def _offer(self, regions: dict[str, Region], *, force: bool) -> None:
         """Tell the transport which tensors new replicas may download.
 
-        Each update makes waiting spare replicas compare their copies again, so an identical list is not sent
-        twice. `force` sends it anyway, and is set when a tensor that looked unchanged has been written to.
+        Every update makes the waiting spare replicas check their copies again. An unchanged list is therefore
+        skipped. Set `force` to send it anyway, because one of the listed tensors has been written to.
         """
         names = {region.key: name for name, region in reversed(regions.items())}  # tied weights count once
         offered: dict[str, object] = {name: key for key, name in names.items()}

@@ -1,9 +1,9 @@
 """Ask Linux whether anything has written to a range of this process's memory.
 
-The kernel write-protects the pages (userfaultfd in asynchronous mode). At the first write to a page, the
-kernel lifts the protection by itself and the write proceeds. A scan of the page tables (`PAGEMAP_SCAN`) then
-shows which pages are no longer protected. This sees every write by the CPU, whether it comes from torch,
-`.data`, numpy or a C extension. A scan takes up to 1 ms per GiB.
+The kernel write-protects the pages, using userfaultfd in asynchronous mode. At the first write to a page, the
+kernel removes the protection and lets the write proceed. A scan of the page tables (`PAGEMAP_SCAN`) then
+shows which pages were written to. The scan detects every write by the CPU, whether it comes from torch,
+`.data`, numpy or a C extension. It takes up to 1 ms per GiB.
 
 The feature needs Linux 6.7 and a seccomp profile that allows `userfaultfd`. Otherwise nothing is watched.
 """
