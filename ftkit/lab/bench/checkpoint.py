@@ -102,8 +102,8 @@ def _run(module: str, **flags: object) -> Any:
 def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
     """Run one job that saves checkpoints and two jobs that resume from them, and return the figures.
 
-    Each figure is that of the slowest or largest replica. `resume_s` is the time of one replica alone,
-    because torch's methods also load in one process. For `resume_all_s`, all replicas read at once.
+    Each figure is the worst value among the replicas. `resume_s` is measured with a single replica, to match
+    torch's methods, which load in one process. `resume_all_s` is measured while all replicas read at once.
     """
     found = {}
     for kind, groups in (("save", args.groups), ("resume", 1), ("resume_all", args.groups)):

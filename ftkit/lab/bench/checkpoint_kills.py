@@ -38,7 +38,7 @@ STEPS_PER_ROUND = 8
 """The job is killed after a random number of steps, from 1 up to this number."""
 STEP_S = 0.03
 TERMINATE_EVERY = 5
-"""After every this many kills with SIGKILL, the job is run once more and stopped with SIGTERM."""
+"""How many kills with SIGKILL come between two runs that are stopped with SIGTERM instead."""
 
 
 def _exit_with_parent() -> None:
@@ -165,7 +165,7 @@ class Job:
         return load_file(self._folder / "trainer-0.safetensors")
 
     def stored(self) -> tuple[int, set[str]]:
-        """Return the newest complete checkpoint's step, and the folders of later, incomplete ones."""
+        """Return the newest complete checkpoint's step, and the folders of any newer, incomplete ones."""
         checkpoints = CheckpointStore(self._directory).checkpoints()
         step, names = max((one.step for one in checkpoints), default=0), {one.name for one in checkpoints}
         found = [FOLDER.fullmatch(path.name) for path in self._directory.glob("*")]

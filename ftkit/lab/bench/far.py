@@ -2,9 +2,10 @@
 
 Each replica group runs on its own simulated host (a network namespace). All traffic between hosts uses the
 slow link: parameter averages, gradients, commit votes and etcd requests. Both methods use the same model of
-ten million parameters, the same batches and the same optimizer. The loss that DDP reaches after a given
-number of tokens does not depend on the link, so a single process computes that loss from the samples of all
-groups.
+ten million parameters, the same batches and the same optimizer.
+
+The link affects DDP's speed, but not its loss. To save time, a single process therefore computes DDP's loss,
+by training on the samples of all groups.
 """
 
 from __future__ import annotations
@@ -86,8 +87,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
 def _evals(history: History) -> list[tuple[int, float]]:
     """Return (steps per group, held-out loss) for each logged evaluation.
 
-    Evaluations of the first DiLoCo synchronization are left out. That synchronization only assigns samples to
-    the groups.
+    The evaluation after DiLoCo's first synchronization is left out, because that synchronization only assigns
+    samples to the groups.
     """
     lines = [line for name in history.replicas for line in history.lines(name, "eval")]
     return [(round(line.shared), line.loss) for line in lines if line.shared]

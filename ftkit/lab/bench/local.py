@@ -132,9 +132,10 @@ class LocalTraining(LocalJob):
         super().__init__(setup)
 
     def rounds(self, name: str, since: float, members: int) -> list[Line]:
-        """Return the journal lines at which the group `name` completed a synchronization round.
+        """Return the log entries of the DiLoCo synchronizations that the replica group `name` completed.
 
-        Only rounds after the time `since`, in a quorum of exactly `members` groups, are included.
+        Only synchronizations after the time `since` are included. Exactly `members` groups must have taken
+        part in each.
         """
         return [
             step
@@ -210,9 +211,9 @@ class LocalTraining(LocalJob):
     def _lost(self, name: str, killed_at: float) -> float:
         """Return how many inner steps the surviving group `name` lost because a peer was killed.
 
-        The steps are counted after the first synchronization that follows the kill. Parameter averaging mixes
-        the progress of the survivors, so the count for one group is approximate. The sum over all survivors
-        is exact.
+        The count is taken after the first synchronization that follows the kill. That synchronization
+        averages the step counters of the survivors. The result for one group is therefore approximate, but
+        the sum over all survivors is exact.
         """
         merged = self.rounds(name, killed_at, len(self.names) - 1)[0]
         steps = [step for step in self.history.commits(name) if step.monotonic <= merged.monotonic]

@@ -1,7 +1,7 @@
 """`ftkit bench recovery`: measure how long survivors pause when a group fails, and how fast it rejoins.
 
-Each survivor measures pauses from commit to commit on its own clock. The pause of a trial is the longest time
-without a commit around the failure, including the step's own computation.
+The pause is the longest time between two committed steps around the failure. It includes the computation of
+the step itself. Each surviving group measures it on its own clock.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ FAULTS = {
 """
 FOR_GOOD_S = 1e6
 STANDBY_S = 6.0
-"""The seconds that a standby gets for its imports before the next failure."""
+"""How many seconds to wait before the next failure, so that a standby process can finish its imports."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
@@ -172,7 +172,7 @@ def _longest_pause(job: LocalJob, name: str, since: float, until: float) -> floa
 
 
 def failed_steps(job: LocalJob, names: Sequence[str], since: float) -> int:
-    """Return the most steps that one of the groups in `names` had to repeat after the time `since`."""
+    """Return the largest number of steps that any group in `names` has repeated since the time `since`."""
     return max(
         sum(not step.committed and step.monotonic > since for step in job.history.lines(name, "step"))
         for name in names

@@ -20,7 +20,7 @@ from ftkit.lab.job import Launch
 
 
 def launch(module: str, folder: Path, groups: int, ranks: int, /, *words: object, **flags: object) -> Launch:
-    """Start workers, each of which writes its results to a JSON file in the folder."""
+    """Start the benchmark's worker processes. Each writes its results to a JSON file."""
     encoded = write_flags(out=folder, **flags)
     options = ("--groups", groups, "--nproc-per-group", ranks, "--min-replicas", groups, "--max-restarts", 0)
     log = folder / f"{groups}-{ranks}.log"

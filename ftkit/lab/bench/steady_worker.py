@@ -21,9 +21,10 @@ from ftkit.lab.bench.figures import etcd_requests, read_flags
 from ftkit.lab.bench.trainer import Net, stepper, wrap
 
 LOOK_S = 0.05
-"""How many seconds a worker sleeps before it checks again whether its turn has come.
+"""How many seconds a worker sleeps between checks of whether it may run its next block of steps.
 
-The other job is being timed meanwhile. Frequent checks would disturb that measurement.
+The ftkit job and the plain torch job take turns. Frequent checks by the waiting job would disturb the timing
+of the running job.
 """
 
 

@@ -1,6 +1,6 @@
-"""One benchmark rank, which trains until it is stopped and logs each step to its replica group's journal.
+"""One rank of a benchmark job, which trains until it is stopped and logs each step.
 
-In the baseline mode, it runs a fixed number of plain torch steps and records the time per step.
+In baseline mode, the rank instead runs a fixed number of plain torch steps and records the time per step.
 """
 
 from __future__ import annotations
@@ -179,9 +179,9 @@ def ftkit_stepper(args: Any, device: torch.device) -> Callable[[], None]:
 def train_locally(args: Any) -> None:
     """Train with DiLoCo until the process is stopped.
 
-    The model has a buffer that counts the inner steps. Each synchronization round averages the buffer like
-    the parameters, but without an outer optimizer. The buffer therefore shows whether any completed step was
-    lost.
+    To detect lost steps, the model has a buffer that counts the local optimizer steps. Each synchronization
+    averages this counter over the replicas, without applying the outer optimizer to it. A count that is too
+    low shows that a completed step was lost.
     """
     model = nn.ParameterList([nn.Parameter(torch.ones(int(args.state_mib * 2**17)))])
     learnt = torch.zeros(1)

@@ -1,8 +1,9 @@
-"""Count the bytes that a state transfer sends in two scenarios where data could be sent repeatedly.
+"""Measure whether a state transfer sends any data more than once.
 
-In one scenario, the state has many views of one tensor. In the other, several joining replicas download the
-state at once. Everything runs in one process, because byte counts do not depend on scheduling. The counts
-include the state and its manifest (metadata), but not the few hundred bytes of headers and checksums.
+Two scenarios are tested. In the first, the state has many views of one tensor. In the second, several joining
+replicas download the state at once. Everything runs in one process, because byte counts do not depend on
+scheduling. The counts include the state and its manifest (metadata), but not the few hundred bytes of headers
+and checksums.
 """
 
 from __future__ import annotations

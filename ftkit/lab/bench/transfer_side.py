@@ -32,7 +32,7 @@ class Spent(NamedTuple):
     seconds: float
     cpu_s: float
     extra_bytes: int | None
-    """How far the memory usage rose above its starting level at the peak, in bytes.
+    """The peak memory usage minus the usage at the start, in bytes.
 
     The value is None if the system does not allow this measurement.
     """

@@ -105,9 +105,9 @@ def memcpy() -> Way:
 
 @functools.cache
 def _shared(same_host: bool) -> HTTPTransport:
-    """Return a cached HTTP transport.
+    """Return the one HTTP transport that all transfer methods share.
 
-    The transfer methods share this transport, so that every copy of the state reuses the same memory.
+    Sharing it lets every snapshot of the state reuse the same buffer.
     """
     return HTTPTransport(token="bench", same_host=same_host)
 
