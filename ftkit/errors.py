@@ -33,14 +33,15 @@ class NameInUse(FtkitError):
 
 
 class JobMismatch(FtkitError):
-    """This member's settings or model differ from what the job has agreed on."""
+    """This replica's settings or model differ from those of the other replicas in the job."""
 
 
 class Overtaken(FtkitError):
-    """The script runs several trainings in sequence, and the peers are already in a later one.
+    """This replica is in an earlier training run than its peers.
 
-    `with Manager(...)` suppresses this error and skips the rest of its block, so the script continues with
-    its next training. The framework adapters do the same.
+    A script may train several times in a row. A restarted replica begins with the first run, which its peers
+    may have finished. `with Manager(...)` then suppresses this error and skips the rest of its block, so the
+    script continues with its next run. The framework adapters do the same.
     """
 
     def __init__(self, message: str, user_data: dict[str, str] | None = None) -> None:
@@ -62,7 +63,7 @@ class Aborted(GroupError):
 
 
 class HealError(FtkitError):
-    """The live state could not be received from the peers."""
+    """This replica could not receive the current training state from its peers."""
 
 
 class QuorumTimeout(FtkitError):
@@ -128,7 +129,7 @@ class StepFailed(FtkitError):
 
 
 class StateDiffers(FtkitError):
-    """This replica's state diverged from that of its peers, was healed, and then diverged again."""
+    """This replica's state was replaced after it diverged from its peers, and has now diverged again."""
 
     def __init__(self, replica_id: str, tensors: str = "") -> None:
         """Name the tensors that differ, if they are known, and the likely causes."""

@@ -187,9 +187,10 @@ class Manager(DeprecatedManagerNames):
         samples. If all weights are zero, the averages are NaN. Before the first step, the call joins the job.
 
         If a replica fails between steps, the remaining replicas average without it. If a replica fails within
-        a step, the call returns the caller's numbers unaveraged, and the step is repeated. In replica groups
-        of several ranks, a failure between steps also returns the numbers unaveraged, unless every rank makes
-        the call with `by_all_ranks=True`.
+        a step, the call returns the caller's numbers unaveraged, and the step is repeated.
+
+        Replica groups with several ranks can average after a failure between steps only if every rank calls
+        this method with `by_all_ranks=True`. Otherwise they also get their numbers back unaveraged.
         """
         self._engine.refuse_in_local_training()
         self._engine.finish_update()
@@ -240,8 +241,8 @@ class Manager(DeprecatedManagerNames):
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.
 
-        `ftkit status` shows the name of the section. The time in a section named "data" is reported as
-        loading data, and the time in a section named "checkpoint" or "saving" as lost to checkpoints.
+        `ftkit status` shows the name of the section. Time in a section named "data" is reported as data
+        loading. Time in a section named "checkpoint" or "saving" is reported as checkpointing.
 
         The argument `timeout` replaces the usual limits of hang detection. The replica is killed after that
         many seconds without progress, and not before. Without the argument, the limit is ten times the
@@ -268,7 +269,7 @@ class Manager(DeprecatedManagerNames):
         return self._engine.step.batches_committed
 
     def goodput(self) -> Goodput | None:
-        """Return the share of the job's time that went into committed steps, and the time lost by cause.
+        """Return the fraction of the job's time that went into committed steps, and where the rest went.
 
         The result covers the whole job, including the time before this replica started. It is None until this
         replica has committed two steps since it joined. The call needs no communication.
@@ -415,11 +416,11 @@ class Manager(DeprecatedManagerNames):
         self._engine.state.register(name, load, save)
 
     def save_checkpoint(self, *, wait: bool = True) -> bool:
-        """Write a checkpoint to `checkpoint_dir`, and return whether the current step is in storage.
+        """Write a checkpoint to `checkpoint_dir`, and return True if the current step is now saved.
 
         Between two steps, the call blocks until the checkpoint is complete. If all replicas call it at the
-        same step, each writes a share. A single replica may call it too, but with all of its ranks. A storage
-        error is logged, and the result is False.
+        same step, each writes a part of the checkpoint. One replica may also call it alone, but all ranks of
+        that replica must make the call. A storage error is logged, and the result is False.
 
         With `wait=False`, the call returns False at once, and all replicas write the checkpoint in the
         background after the next committed step. The same happens within a step, in a hook, and with LocalSGD
@@ -455,8 +456,8 @@ class Manager(DeprecatedManagerNames):
     def on_commit(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` after each committed update, for example to write logs.
 
-        Do not change replicated state in `fn`. In this and the other step hooks, `fn` receives
-        `current_step()` if `fn` has a parameter without a default.
+        Do not change replicated state in `fn`. If `fn` has a required parameter, it receives
+        `current_step()`. The same rule applies to the other step hooks.
         """
         self._engine.commits.add(fn)
 
@@ -488,9 +489,11 @@ class Manager(DeprecatedManagerNames):
     def shutdown(self) -> None:
         """Leave the job gracefully and free all resources.
 
-        This method is idempotent, and is called at the end of a `with` block. Unless an exception is being
-        handled, the group that writes checkpoints also records that training has finished. A replica with the
-        same `run_id` that restarts later then exits instead of training again.
+        This method is idempotent, and is called at the end of a `with` block.
+
+        The group that writes checkpoints also records that training has finished, provided that no exception
+        is being handled. If a replica with the same `run_id` restarts later, it sees that record and exits
+        instead of training again.
         """
         self._engine.shutdown()
 

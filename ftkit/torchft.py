@@ -170,7 +170,7 @@ class Manager(ours.Manager):
         *,
         average: bool = True,
     ) -> Collective:
-        """Average or sum a tensor over the replicas."""
+        """Average or sum a tensor over the replicas, in place."""
         if reduce_op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
             raise ConfigError(f"allreduce supports only AVG and SUM, but got {reduce_op}")
         return super().allreduce(tensor, should_quantize, average=average and reduce_op == dist.ReduceOp.AVG)

@@ -284,7 +284,7 @@ class Settings(DeprecatedSettingsNames):
         10.0,
     )
     address_rule: AddressRule = dataclasses.field(default=AddressRule(), compare=False, repr=False)
-    """How `bind` and `advertise` were chosen. They hold the result at startup. This is not a setting."""
+    """The rule that chose the addresses in `bind` and `advertise` at startup. This is not a setting."""
 
     @classmethod
     def resolve(cls, environ: Mapping[str, str] | None = None, /, **explicit: object) -> Settings:
@@ -458,7 +458,11 @@ def is_set(name: str) -> bool:
 
 
 def given(name: str, arguments: Mapping[str, object]) -> str | None:
-    """Return a setting as text without validating any setting. Return None if it is invalid or not set."""
+    """Return the value of one setting as text, without validating the other settings.
+
+    If the user gave no value, return the setting's default. Return None if the value is invalid, or if there
+    is neither a value nor a default.
+    """
     field = next(field for field in FIELDS if field.name == name)
     raw = _lookup(field, arguments, cleaned(os.environ))[0]
     try:
@@ -545,7 +549,7 @@ def _derive(found: dict[str, Any]) -> None:
 
 
 def _choose_address(found: dict[str, Any], gloo: tuple[str, ...]) -> None:
-    """Replace `bind` and `advertise` in `found` with the addresses that they select on this host."""
+    """Resolve the settings `bind` and `advertise` to addresses of this host, and store them in `found`."""
     bind, advertise = found["bind"] or "", found["advertise"] or ""
     found["address_rule"] = rule = AddressRule(bind=bind, advertise=advertise, gloo=gloo, etcd=found["etcd"])
     found["bind"], found["advertise"] = rule.first()

@@ -148,9 +148,9 @@ class Ledger:
     ) -> float:
         """Add the time of a successful step to the totals.
 
-        `work_s` is the duration of the step, including waits for data and for peers. A fault can prolong
-        these waits. If the step was disrupted or very long, only the duration of a usual step therefore
-        counts as productive.
+        `work_s` is the duration of the step, including waits for data and for peers. Normally all of it
+        counts as productive. If the step was hit by a fault or was unusually long, only the median time of
+        recent steps counts as productive, and the rest counts as lost.
 
         With LocalSGD or DiLoCo, `step` counts synchronization rounds, and `size` is the number of inner steps
         in the round.

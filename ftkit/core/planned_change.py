@@ -1,8 +1,10 @@
-"""Decide on planned quorum changes, in which replicas join or leave while the other members keep training.
+"""Decide when replicas may join or leave without stopping the training of the other replicas.
 
-The remaining members do not have to stop and request a new quorum. They connect to the new quorum in the
-background, and switch to it at the first commit vote in which all of them are ready, however long a step
-takes. The module does no I/O. The module `quorum` handles the other case, in which the members have stopped
+The set of replicas that train together is called a quorum. In a planned change, the members keep training
+while they connect to the next quorum in the background. They switch at the end of the first step at which all
+of them are ready.
+
+The module does no I/O. The module `quorum` handles the other case, in which the members have stopped
 training.
 """
 
@@ -12,28 +14,28 @@ from ftkit.core.model import Policy, Quorum, Seat, Ticket, Version
 from ftkit.core.quorum import Propose, View, Wait, describe, is_live, next_id, obituary, standing_ticket
 
 UNSEEN_S = 1.0
-"""How many seconds a joining replica may be missing from etcd before it loses its place.
+"""How many seconds a joining replica's etcd key may be missing before the job stops waiting for it.
 
-The replica may be fine, because news of its etcd key can arrive late.
+A short absence is tolerated, because updates from etcd can arrive late.
 """
 
 
 PAUSE_S = 1.0
-"""How many seconds a quorum trains before more replicas may join.
+"""How many seconds the job trains after a join before more replicas may join.
 
-Replicas that arrive during this pause are then admitted together, in one change of quorum. The pause also
-keeps a replica that dies after each join from stopping the training. `restarts_pause` has the exception.
+Replicas that arrive during this time are then admitted together. The pause also protects training from a
+replica that keeps joining and crashing. `restarts_pause` decides when a new pause begins.
 """
 
 
 def restarts_pause(previous: Quorum | None, running: Quorum) -> bool:
-    """Return whether the quorum `running` must train for `PAUSE_S` before it admits replicas.
+    """Return whether the quorum `running` must train for `PAUSE_S` seconds before new replicas may join.
 
-    `previous` is the last quorum that committed a step before `running`, if the caller knows it. A quorum
-    that has only lost members continues the pause of `previous`, which has usually ended long ago. A member
-    that dies can therefore return at once.
+    `previous` is the last quorum that committed a step before `running`, if the caller knows it.
 
-    A replica that dies during its heal leaves the same members behind as before. Those members pause again.
+    No new pause is needed if `running` has only lost members since `previous`. A crashed replica can
+    therefore usually rejoin at once. A new pause is needed if both quorums have the same members. That
+    happens when a joining replica dies while it receives the state.
     """
     return previous is None or not {s[:2] for s in running.seats} < {s[:2] for s in previous.seats}
 
@@ -41,13 +43,13 @@ def restarts_pause(previous: Quorum | None, running: Quorum) -> bool:
 def follow(
     view: View, running: Quorum, version: Version, policy: Policy, now: float, *, begun: float = 0.0
 ) -> Propose | Wait:
-    """Choose the members of the quorum that follows `running`.
+    """Choose the replicas for the next quorum while the quorum `running` keeps training.
 
-    All members of `running` have reached `version`. The pause before a join (`PAUSE_S`) started at the time
-    `begun`, by the caller's clock.
+    `version` is a state version that all members of `running` have reached. `begun` is the time, on the
+    caller's clock, from which the `PAUSE_S` seconds between joins are counted.
 
-    Only one planned quorum exists at a time. While the members can still enter that quorum, new requests to
-    join or leave wait for the quorum after it.
+    Only one change is prepared at a time. Requests to join or leave that arrive in the meantime wait for the
+    following change.
     """
     current = view.quorum
     if current is None or current.id < running.id:
@@ -104,7 +106,8 @@ def _newcomers(
     Return their entries for the next quorum, and the time at which to check again, if any. Requests are
     collected for a short time, so that one change of quorum serves several of them.
 
-    A replica that cannot reach a current member is not admitted. The members would wait for it in vain (I6).
+    A replica that cannot reach a current member is not admitted. The members would otherwise wait for a
+    connection that never comes (invariant I6).
     """
     members = {s.replica_id for s in staying}
     able = {r: t for r, t in asking.items() if t.leaving or not members & set(t.unreached)}

@@ -1,7 +1,7 @@
-"""Decide when a member writes its proposal for the next quorum to etcd.
+"""Decide when this replica writes the next quorum to etcd.
 
-Up to three members may propose, each with a different delay. The module does no I/O: its inputs are the
-cached etcd keys and the current time.
+A quorum is the set of replicas that train together. Up to three replicas may try to write it, each after a
+different delay. The module does no I/O: its inputs are the cached etcd keys and the current time.
 """
 
 from __future__ import annotations
@@ -37,17 +37,23 @@ class Proposing:
         self._policy = policy
         self._ready_since: float | None = None
         self._trained_in: Quorum | None = None
-        """The last quorum in which this member has committed a step."""
+        """The last quorum in which this replica has committed a training step."""
         self._pause_begun = 0.0
-        """The time at which the latest pause between two joins started."""
+        """The time from which the current pause in admitting new replicas is counted.
+
+        After replicas have joined, the job trains for `planned_change.PAUSE_S` seconds before more may join.
+        """
 
     def look(
         self, seen: Seen, at_work: AtWork | None, run: Run, place: int, now: float
     ) -> ev.PutQuorum | Wait:
-        """Return the quorum to write, or the reason to wait and the time at which to check again.
+        """Decide whether this replica should write the next quorum to etcd now.
 
-        `at_work` is None unless this member is training. Otherwise it holds the current quorum, and the state
-        version after the first step in that quorum. `place` is this member's position among the proposers.
+        Return either the quorum to write, or a `Wait` with the reason and the time at which to check again.
+
+        While this replica is training, `at_work` holds the current quorum and the state version after that
+        quorum's first step. Otherwise it is None. Several replicas may write the quorum, and `place` is this
+        replica's position in their order.
         """
         finished_at = None
         if at_work is None:

@@ -1,8 +1,8 @@
-"""Decide whether the members that have requested a new quorum (with a ticket in etcd) may form it now.
+"""Decide whether the next quorum, the set of replicas that train together, may form now.
 
-The module has no clock, I/O or threads. The caller passes in the cached etcd keys, the times at which it
-first saw them, and the current time. A negative answer includes the reason, and the time at which a timeout
-may change the answer.
+Replicas request a new quorum by writing a key (a ticket) to etcd. The module has no clock, I/O or threads.
+The caller passes in the cached etcd keys, the times at which it first saw them, and the current time. A
+negative answer includes the reason, and the time at which a timeout may change the answer.
 """
 
 from __future__ import annotations
@@ -49,14 +49,15 @@ class View(msgspec.Struct, kw_only=True):
     behind: set[str] = set()
     """The replicas whose entry in this local copy may be outdated.
 
-    For example, a replica restarts and joins a quorum. The quorum can arrive from etcd before the replica's
-    new entry does. The old entry must not be mistaken for proof of another restart.
+    For example, a replica restarts and joins a new quorum. etcd may deliver the new quorum before it delivers
+    the replica's new entry. The old entry then does not match the quorum, which must not be mistaken for a
+    second restart.
     """
     emptied: bool = False
-    """Whether etcd has lost data (I9).
+    """Whether etcd has lost data (invariant I9).
 
-    The sign is that the quorum in etcd is missing, or is older than one that was seen before. Later quorums
-    that were never seen here may have been lost too.
+    This is set when the quorum in etcd disappears or is replaced by an older one. etcd may then also have
+    lost newer quorums that this process never saw.
     """
 
 
@@ -67,7 +68,7 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
     seats: tuple[Seat, ...]
     reason: str
     after: int = 0
-    """See `Quorum.after`."""
+    """The id of the quorum that keeps training while the proposed one is prepared, or 0 if none does."""
     absent: tuple[str, ...] = ()
     """The members that the new quorum evicts because their etcd keys have been missing for a long time.
 
@@ -88,7 +89,7 @@ def quorum_id(view: View) -> int:
 
 
 def is_live(view: View, seat: Seat) -> bool:
-    """Return whether this quorum member still has its key in etcd and has not been restarted."""
+    """Return whether a quorum member is still running: its etcd key exists, and it has not restarted."""
     record = view.members.get(seat.replica_id)
     return record is not None and record.incarnation == seat.incarnation
 
@@ -117,10 +118,10 @@ def obituary(view: View, seat: Seat) -> str | None:
 
 
 def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
-    """Return the members that may propose the next quorum, in order of priority.
+    """Return the replicas that may write the next quorum to etcd, in order of priority.
 
-    `at_work` is the quorum whose members are currently training, if any. Only those members propose its
-    successor, and replicas that are waiting to join do not.
+    `at_work` is the quorum that is currently training, if any. In that case, the result contains only its
+    members, and no replica that is waiting to join.
     """
     quorum = at_work or view.quorum
     seats = () if quorum is None else quorum.seats
@@ -230,10 +231,10 @@ def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy:
 def _within_reach(
     candidates: Mapping[str, Ticket], chosen: list[str], old: list[str], policy: Policy
 ) -> list[str]:
-    """Exclude as few members as possible, so that the remaining members can reach each other (I6).
+    """Drop as few replicas as possible from the next quorum, so that the rest can reach each other.
 
-    The only holder of the newest state is never excluded. If too few members would remain, nothing is gained,
-    so all members try to connect again.
+    This handles network partitions (invariant I6). A replica with the only copy of the newest state is never
+    dropped. If too few replicas would remain, none is dropped, and they all try to connect again.
     """
     apart: dict[str, set[str]] = {r: set() for r in chosen}
     for r in chosen:
@@ -269,15 +270,17 @@ def _within_reach(
 def _wait_to_replace(
     view: View, unproven: list[Seat], policy: Policy, now: float, begun: float | None
 ) -> Wait | None:
-    """Decide whether to wait before replacing quorum members that are not known to be dead (rule 4).
+    """Decide whether to wait before forming a quorum without members that may still be alive.
 
-    There are two reasons to wait. First, the members to be replaced may still be training in the current
-    quorum (I3). Second, they may be the only members with the newest state (I1).
+    This is rule 4 of `decide`. `unproven` lists those members. There are two reasons to wait for them:
 
-    `begun` is set in the second case. It is the time since which other members of the quorum have been
-    requesting a new quorum. All of those requesting members have a state that is older than the quorum's
-    initial state. A joining replica may have the initial state, but lacks the steps that were committed
-    since.
+    1. They may still be training, and two quorums must never train at once (invariant I3).
+
+    2. They may have the only copies of the newest state (invariant I1).
+
+    The second case arises if other members request a new quorum, but have not yet received the state with
+    which the current quorum started. `begun` is then the time since which they have been asking. A joining
+    replica is no substitute, because it lacks the steps that the current quorum has committed.
     """
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
@@ -304,10 +307,10 @@ def _missing_since(view: View, seat: Seat, begun: float | None, now: float) -> f
 def _wait_to_lead(
     view: View, candidates: Mapping[str, Ticket], chosen: list[str], policy: Policy, now: float
 ) -> Wait | None:
-    """Delay a new quorum if all of its members were recently suspended (I9).
+    """Delay a new quorum if all of its members were recently suspended (invariant I9).
 
-    Other members may have kept training during the suspension. Those members may soon restart from a
-    checkpoint with a newer state.
+    Other replicas may have kept training in the meantime. The delay gives them time to restart from a
+    checkpoint, whose state would be newer.
 
     There is no delay once training has finished, because the other members will not restart. A replica that
     missed the end then continues alone to the end of its script.
@@ -320,7 +323,7 @@ def _wait_to_lead(
 
 
 def _wait_for_expected(view: View, chosen: list[str], policy: Policy, now: float) -> Wait | None:
-    """Decide whether the first quorum of a run should wait for more replicas (I12).
+    """Decide whether the first quorum of a run should wait for more replicas (invariant I12).
 
     The job expects `expected_replicas` replicas, and waits for them for at most `start_timeout` seconds. A
     replica that started alone would hold the only copy of the training state. It would also train with a
@@ -352,14 +355,14 @@ def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -
 def next_id(view: View, tickets: Iterable[Ticket]) -> int:
     """Return the id for the next quorum.
 
-    `tickets` holds the replicas' requests for that quorum. Each request shows which ids its replica has
-    already seen. The new id is higher than all of them (rule 6).
+    Each replica's join request in `tickets` shows which quorum ids the replica has seen. The new id is higher
+    than all of them, so that no id is used twice.
     """
     return max(quorum_id(view), *(max(t.version.epoch, t.epoch - 1) for t in tickets), 0) + 1
 
 
 def describe(before: set[str], after: set[str], joined: set[str] | None = None) -> str:
-    """Describe a change of membership in words."""
+    """Return a short text that names the replicas that have joined and left, for messages."""
     joined = after - before if joined is None else joined
     parts = [f"joined: {_names(joined)}"] if joined else []
     parts += [f"without: {_names(before - after)}"] if before - after else []

@@ -48,10 +48,10 @@ class HangMonitor:
         return self._detector.hangs
 
     def check(self, ranks: Mapping[int, RankProgress], complaint: int, passed_s: float) -> Verdict | None:
-        """Check the ranks on this machine for a hang, and return what to do, if anything.
+        """Check whether the ranks on this machine hang. Return the action to take, or None.
 
-        `complaint` is the id of the newest quorum in which this group kept other groups waiting, or 0.
-        `passed_s` is the time since the last check.
+        `passed_s` is the number of seconds since the last check. `complaint` is 0 if no other replica group
+        has reported waiting for this one. Otherwise it is the quorum id from the latest such report.
         """
         self._ranks = ranks
         if not ranks:
