@@ -96,7 +96,10 @@ class Share:
         not tensors.
         """
         if not (0 <= writer < writers and 0 <= rank < ranks):
-            raise ValueError(f"there is no writer {writer} of {writers} for rank {rank} of {ranks}")
+            raise ValueError(
+                "a checkpoint writer needs 0 <= writer < writers and 0 <= rank < ranks; "
+                f"got writer={writer}, writers={writers}, rank={rank}, ranks={ranks}"
+            )
         self.writer, self.writers, self.rank, self.ranks = writer, writers, rank, ranks
         self.tree, leaves = flatten(state)
         self.tensors = _describe(leaves)

@@ -153,7 +153,11 @@ class ProgressWriter(_Slots):
         try:
             self.mutex(rank).hold()
         except (OSError, AttributeError) as error:
-            logger.info("the exit of this process will be detected only by its pidfd: %s", error)
+            logger.info(
+                "if this process dies, ftkit will notice it later than usual, because the shared mutex that "
+                "signals its exit could not be locked: %s",
+                error,
+            )
 
     def write(self, progress: RankProgress) -> None:
         """Write this rank's progress to shared memory, after incrementing the counter `progress.mark`."""
