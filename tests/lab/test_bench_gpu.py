@@ -66,7 +66,7 @@ def test_no_fault_makes_the_other_replica_wait_for_the_timeout(
     result = json.loads(capsys.readouterr().out)
     assert code == 0, [row.get("error") for row in result["rows"] + result["faults"]]
     pauses_ms = {row["fault"]: row["pause_ms"] for row in result["faults"]}
-    assert len(pauses_ms) == 7
+    assert len(pauses_ms) == (7 if device == "cuda" else 6)
     assert max(pauses_ms.values()) < 1e3 * limit(2.0), pauses_ms
 
 

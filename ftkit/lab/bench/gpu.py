@@ -78,6 +78,10 @@ def measure(args: Namespace, progress: Progress) -> Row:
     if device == "cuda" and not gpus:
         return {**result, "rows": [], "faults": [], "note": NO_GPU}
     result |= {"hardware": torch.cuda.get_device_name() if gpus else "CPU", "torch": torch.__version__}
+    notes = []
+    if not gpus and "pg-heal" in faults:
+        faults.remove("pg-heal")
+        notes.append("pg-heal is skipped, because replicas on one host do not heal over gloo")
     rows, fault_rows = [], []
     for name in models:
         ranks = RANKS[name]
@@ -108,7 +112,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
             row["error"] = str(error)
         rows.append(row)
         fault_rows += [{"model": row["model"], **each} for each in found]
-    notes = []
     if gpus and "EMULATED_NETWORK" in child_environment():
         notes.append("the GPUs and NCCL are emulated")
     if gpus and gpus < groups * max(RANKS[name] for name in models):
