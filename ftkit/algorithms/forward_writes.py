@@ -78,10 +78,13 @@ class ForwardWrites:
         step, summed = self._engine.passes.step, self._divergence.suspects
         if step != self._step:
             self._step, self._num_steps = step, self._num_steps + 1
-            self.is_thorough = self._num_steps <= _FIRST_STEPS or self._engine.step.rank.compares()
+            compares = self._engine.step.rank.compares()
+            self.is_thorough = self._num_steps <= _FIRST_STEPS or compares
             if self.is_thorough:
                 summed = set(self._watched)
-            if self._num_steps == 1:  # all members wait for the first step of a joiner
+            # All members wait for the first step of a joiner. In a step that compares states, however, the
+            # joiner must find the same writes as its peers, or it would count as diverged.
+            if self._num_steps == 1 and not compares:
                 summed = {p for p in summed if not self._was_copied_ahead(p)}
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import threading
 from contextlib import nullcontext
 from functools import partial
 
@@ -15,6 +16,7 @@ import ftkit
 from ftkit.algorithms import buffer_table
 from ftkit.errors import StateDiffers
 from ftkit.manager import engine_of
+from ftkit.runtime.unchanged import survey
 
 PATIENT = {"lease_ttl": 30}
 
@@ -250,6 +252,45 @@ def test_a_module_that_writes_its_weights_trains_to_the_end(replicas, caplog, st
     assert torch.equal(first.out.weight, second.out.weight)
     assert not torch.equal(first.codes, second.codes)
     assert caplog.text.count("tensors that differ: codes") == 2 * num_heals
+
+
+@pytest.mark.parametrize(
+    ("start", "is_shared", "digest_every"),
+    [(0, False, 1), (3, False, 1), (3, True, 1), (3, False, 50)],
+    ids=["from the start", "after a warm-up", "same update on all replicas", "rare comparisons"],
+)
+def test_a_joiner_notices_that_forward_writes_a_large_frozen_weight(
+    replicas, monkeypatch, start, is_shared, digest_every
+):
+    """A replica that trains alone does not notice a late write, so it cannot tell the joiner about it."""
+    monkeypatch.setattr(survey, "MIN_TOTAL", 0)
+    has_trained = threading.Event()
+
+    class Codebook(Reviving):
+        def __init__(self):
+            super().__init__()
+            self.book = nn.Parameter(torch.ones(8192, 4, dtype=torch.double), requires_grad=False)
+
+        def forward(self, x, writes):
+            if writes:
+                self.book.data[4096] += 1 if is_shared else x[0]
+            return super().forward(x, False)
+
+    def train(manager, rank):
+        ddp, optimizer = prepare(manager, Codebook())
+        assert rank == 0 or has_trained.wait(60)
+        together = []
+        while len(together) < 3:
+            step = optimizer.zero_grad()
+            ddp(data(rank, step), step >= start).backward()
+            optimizer.step()
+            if step > 3:
+                has_trained.set()
+            if len(manager.members()) == 2:
+                together.append(optimizer.committed)
+        return together
+
+    assert replicas(2, train, min_replicas=1, digest_every=digest_every, **PATIENT) == [[True] * 3] * 2
 
 
 def test_a_module_that_replaces_a_parameter_in_forward_trains_to_the_end(replicas):
