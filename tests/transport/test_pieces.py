@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import threading
 import urllib.error
 import urllib.request
@@ -174,6 +176,18 @@ def test_an_offer_is_copied_into_the_tensors_of_the_same_name_and_size(make_tran
     assert joiner.fetch_offer(source.address, into, **options) == (name, copied)
     assert joiner.fetch_offer(source.address, into, unless=name, **options) == (name, [])
     assert writes == [1]
+
+
+def test_an_offered_tensor_that_keeps_changing_fails_the_copy_without_a_warning(make_transport, caplog):
+    class Changing(Offered):
+        def read(self, low, high):
+            return iter([memoryview(os.urandom(high - low))])
+
+    source = make_transport()
+    source.offer({"a": Changing(noise(100 * KB))})
+    with caplog.at_level(logging.INFO), pytest.raises(SourceError, match="wrong checksum"):
+        make_transport().fetch_offer(source.address, {"a": noise(100 * KB)}, deadline_s=30)
+    assert {record.levelname for record in caplog.records} == {"INFO"}
 
 
 def test_an_offer_from_another_host_arrives_whole_in_short_requests(make_transport, monkeypatch):

@@ -116,6 +116,8 @@ class Settings:
     """An optional function that looks up cached checksums of the local tensors, so they need no hashing."""
     paced: bool = False
     """Whether to download from other hosts on one connection and in short bursts; see `paced.py`."""
+    fault_level: int = logging.WARNING
+    """The log level for a wrong checksum and for a source that is dropped."""
     report_chunks: bool = False
     """Whether to wake the calling thread after each chunk, so that it can report progress."""
     slow_s: float = 0.5
@@ -365,9 +367,8 @@ class FetchContext:
                 source.dead, source.last = error, str(error)
                 if not self.over:
                     what = self.version or "a state"
-                    logger.warning(
-                        "source %s was dropped from the fetch of %s: %s", source.address, what, error
-                    )
+                    text = "source %s was dropped from the fetch of %s: %s"
+                    logger.log(self.settings.fault_level, text, source.address, what, error)
             self.hurry = True
             self.changed.notify_all()
 
@@ -416,7 +417,8 @@ class FetchContext:
             source = next(s for s in (*self.sources, *self.peers) if s.address == address)
             source.num_bad += 1
         what = f"bytes {start} to {end}"
-        logger.warning("%s of version %s from %s have a wrong checksum", what, self.version, address)
+        text = "%s of version %s from %s have a wrong checksum"
+        logger.log(self.settings.fault_level, text, what, self.version, address)
         self.note(source, f"sent {what} with a wrong checksum")
         if source.num_bad >= MAX_BAD:
             self.kill(source, ChecksumError(f"the source sent {source.num_bad} chunks with a wrong checksum"))

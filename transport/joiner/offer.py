@@ -5,6 +5,7 @@ The set of tensors that a peer serves in this way is called its offer. `source/o
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -35,7 +36,9 @@ class OfferFetch(Fetch):
         before_write: Callable[[], None],
         unless: str,
     ) -> None:
-        settings = replace(settings, paced=True)  # the peer's gradients use the same link
+        # The peer keeps training. Its gradients use the same link, and it may write to an offered tensor, so
+        # a wrong checksum is no sign of a fault.
+        settings = replace(settings, paced=True, fault_level=logging.INFO)
         super().__init__([source], OFFER, None, settings, deadline_s=deadline_s, progress=progress)
         self._into, self._before_write, self._unless = into, before_write, unless
 
