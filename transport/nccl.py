@@ -2,13 +2,13 @@
 
 NCCL differs from gloo in four ways that matter for a state transfer:
 
-* It sends only device memory. A message that is not one piece of device memory is copied through a buffer on
-  the device.
+* It sends only device memory. Host tensors, and messages that combine several tensors, are copied through a
+  buffer on the device.
 * It ignores tags, and runs the operations of a communicator in the order of their launches. A rank therefore
   receives one state at a time, and does not send while it receives.
 * Only one thread at a time may use a communicator. One thread therefore launches and polls all messages.
 * The first launch for a peer connects to that peer. If the peer is dead, the launch may block until
-  torch's timeout, even after an abort. No other thread waits for a launch once the group has failed.
+  torch's timeout, even after an abort. After a failure, other threads therefore do not wait for the launch.
 
 This module has run only on an emulated device (`tests/emulator`). It knows nothing about states or HTTP.
 """
@@ -49,11 +49,12 @@ class Peers(Protocol):
 
 
 class Batched:
-    """One of torch's NCCL backends, which sends and receives on the communicator that it already has.
+    """Wraps a torch NCCL backend so that `send` and `recv` use the group's existing communicator.
 
     For a plain `send` or `recv`, torch's `ProcessGroupNCCL` creates another communicator for the two ranks,
-    and that creation cannot be aborted. An operation in a batch uses the group's own communicator. This class
-    uses torch's private methods for batches, because `batch_isend_irecv` accepts only registered groups.
+    and that creation cannot be aborted. Batched operations avoid this, so each message is sent as a batch of
+    one. The class calls torch's private batching methods, because `batch_isend_irecv` accepts only registered
+    groups.
     """
 
     def __init__(self, backend: Any, abort: Callable[[], None]) -> None:
@@ -90,11 +91,12 @@ class Batched:
         return self._launch("recv", tensors, source, tag)
 
     def abort(self) -> None:
-        """Abort the communicator, but never during a launch, which would then use freed memory.
+        """Abort the communicator as soon as no send or receive is being launched.
 
-        A launch that connects to a peer may block for long. In that case, this method returns at once, and
-        the abort follows when the launch has ended. The first message from a peer must therefore be received
-        into memory that nothing else uses.
+        An abort during a launch would free memory that the launch still uses. The first launch for a peer may
+        block for a long time while it connects. This method then returns at once, and the abort runs when
+        that launch ends. The first message from a peer may thus arrive after this method has returned, so
+        receive it into a buffer that nothing else uses.
         """
         with self._lock:
             self._is_aborted = True
@@ -121,7 +123,7 @@ class Batched:
         self._backend._start_coalescing()
         try:
             getattr(self._backend, method)(tensors, peer, tag)
-        finally:  # An open batch would swallow this thread's later NCCL calls.
+        finally:  # If the batch stayed open, this thread's later NCCL calls would join it and never run.
             work: Work = self._backend._end_coalescing()
         return work
 
@@ -190,10 +192,11 @@ class Launcher:
         self._receives = self._runs = False
 
     def begin_transfer(self, *, receives: bool) -> bool:
-        """Reserve the group for a transfer, which `end_transfer` must end. Return False if it is in use.
+        """Reserve the process group for a transfer until `end_transfer`. Return False if it is unavailable.
 
-        Several transfers may send at once. A transfer that receives needs the group for itself: two ranks
-        that fetch from each other would otherwise both queue a send behind a receive, and deadlock.
+        Several transfers may send at once, but a receiving transfer needs exclusive use of the group.
+        Otherwise, two ranks that fetch from each other would both queue a send behind a receive, and
+        deadlock.
         """
         with self._changed:
             if self.error is not None or (self._num_transfers and (receives or self._receives)):
@@ -206,7 +209,7 @@ class Launcher:
             return True
 
     def end_transfer(self) -> None:
-        """Release the group after `begin_transfer`. The last transfer waits until the buffers are freed."""
+        """Undo `begin_transfer`. If no transfer is left, wait until the device buffers are freed."""
         with self._changed:
             self._num_transfers -= 1
             self._changed.notify_all()

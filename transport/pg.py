@@ -146,7 +146,7 @@ class Group:
 
     @property
     def label(self) -> str:
-        """The name of the group in a request. It includes the backend, on which both sides must agree."""
+        """The group's name and backend, as sent in an HTTP request. Both sides must have the same label."""
         return self.name if self.launcher is None else f"{self.name} (nccl)"
 
     def new_tag(self) -> int:
@@ -408,15 +408,16 @@ def _seal() -> torch.Tensor:
 
 
 def _opening() -> torch.Tensor:
-    """Return the message that begins a transfer over NCCL.
+    """Return the one-byte dummy message that begins a transfer over NCCL.
 
-    It carries no data, because the launch that connects two ranks may outlive the transfer (`Batched.abort`).
+    The first message connects the two ranks, and may still arrive after the transfer was aborted (see
+    `Batched.abort`). It must therefore not be received into one of the state's tensors.
     """
     return torch.zeros(1, dtype=torch.uint8, device="cpu")
 
 
 def _device_seal(tag: int) -> torch.Tensor:
-    """Return the message that ends a transfer over NCCL, with the same meaning as `_seal`.
+    """Return the message that ends an NCCL transfer and confirms that the source's tensors did not change.
 
     The receiver checks the content, because an aborted NCCL receive completes without its data.
     """

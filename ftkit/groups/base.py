@@ -95,7 +95,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         """
 
     def _build_ahead(self, attempt: Attempt) -> Session:
-        """Do the work of `_build` for `prepare`, while the current torch process group is still in use."""
+        """Like `_build`, but called by `prepare` while the current torch process group is still in use."""
         return self._build(attempt)
 
     def configure(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> None:
@@ -140,9 +140,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                 raise Aborted(attempt.given_up)
 
     def prepare(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> Attempt:
-        """Start to connect the ranks of a later group in the background, and keep the current group usable.
+        """Connect the ranks of the next group in the background, while the current group stays usable.
 
-        The arguments are those of `configure`. The caller must pass the result to `adopt` or discard it.
+        The arguments are the same as for `configure`. Pass the returned attempt to `adopt` to switch to the
+        new group, or call its `discard` method.
         """
         attempt = Attempt(self._build_ahead, store, prefix, rank, size, timeout_s, [])
         attempt.thread.start()
@@ -201,9 +202,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
                 self._leftovers.append(session)
 
     def script_waits(self) -> AbstractContextManager[None]:
-        """Return a context in which the script launches nothing on its own NCCL communicators.
+        """Mark a `with` block in which the training script does not use its own NCCL communicators.
 
-        After the first call, an NCCL group delays its aborts until the script is inside such a context.
+        Once this method has been called, an NCCL group delays each abort until the script is inside such a
+        block.
         """
         return nullcontext()
 

@@ -1,12 +1,16 @@
 """Let several threads launch, query and abort one NCCL communicator safely.
 
-NCCL allows only one thread at a time to use a communicator, so every call that can reach NCCL takes one lock.
-A query does not wait for a launch. It reports that the collective is still running. torch's older class would
-otherwise remember NCCL's answer "in progress", and would never report an error again.
+NCCL allows only one thread at a time to use a communicator, so all calls to NCCL share one lock.
 
-A launch can block, because NCCL connects to a peer when an algorithm or a send first needs that peer. An
-abort interrupts such a launch. `NCCL_RUNTIME_CONNECT=0` is no alternative: it does not cover sends, NCCL
-reads it once per process, and ranks with different values wait for each other during the initialization.
+While one thread launches a collective, a query from another thread does not call NCCL. It just reports that
+the queried collective is still running. NCCL would answer "in progress" during a launch. torch's
+`ProcessGroupNCCL` caches that answer, and would then never report an error again.
+
+A launch can block, because NCCL connects to a peer only when a collective or a send first needs it. An abort
+interrupts such a launch.
+
+ftkit does not set `NCCL_RUNTIME_CONNECT=0` to connect earlier. That setting does not cover sends, and NCCL
+reads it only once per process. Ranks with different values also hang during the initialization.
 """
 
 from __future__ import annotations
@@ -40,15 +44,18 @@ _ABORTED = "the NCCL communicator was aborted"
 
 
 class Communicator:
-    """One torch NCCL process group, whose initialization has ended or has failed."""
+    """A thread-safe wrapper around one torch NCCL process group that is no longer initializing."""
 
     def __init__(self, backend: Any, device: torch.device, exclusion: Exclusion) -> None:
         self.backend = backend
         self._exclusion = exclusion
         self.running: set[object] = set()
-        """A token for each operation that is being launched, or is not known to have succeeded."""
+        """One marker object per operation, kept from the start of its launch until it has succeeded."""
         self.handle: int | None = None
-        """NCCL's own handle. Without it, launches cannot be interrupted, and network errors may go unseen."""
+        """The address of NCCL's `ncclComm_t`, or None if ftkit cannot call NCCL directly.
+
+        ftkit needs the address to interrupt a blocked launch and to poll for network errors.
+        """
         self._gpu = device.index if device.type == "cuda" else -1
         self._calling = threading.Lock()
         self._beginning = threading.Lock()
@@ -58,10 +65,13 @@ class Communicator:
         self.abort_over = threading.Event()
 
     def launch(self, start: Callable[[Any], Work]) -> Work:
-        """Call `start` with torch's process group. Raise RuntimeError if the launch fails or is aborted."""
+        """Launch an operation by calling `start` with torch's process group.
+
+        Raise RuntimeError if the launch fails or is aborted.
+        """
         token = object()
         with self._exclusion.launch(self), self._calling:
-            self.running.add(token)  # An abort either sees the token or is seen by the next line.
+            self.running.add(token)  # Add it before the check, so that a concurrent abort is not missed.
             if self.abort_begun:
                 self.running.remove(token)
                 raise RuntimeError(_ABORTED)
@@ -84,7 +94,7 @@ class Communicator:
             if self.abort_begun:
                 return False
             with torch.cuda.device(self._gpu):  # Another thread would otherwise create a context on GPU 0.
-                self._check_health()  # The older class would log the error with a C++ stack trace.
+                self._check_health()  # Check first, or `ProcessGroupNCCL` logs a C++ stack trace.
                 ended = work.is_completed()
                 if ended:
                     self._check_health()  # A kernel may also end because of an error.
@@ -105,10 +115,10 @@ class Communicator:
             raise
 
     def begin_abort(self) -> None:
-        """Start the abort, unless it has already been started.
+        """Start to abort the communicator. A second call does nothing.
 
         NCCL's abort may take seconds or hang, so it runs on a separate thread. That thread first waits until
-        no other communicator of the GPU is being called; see `Exclusion`.
+        no other thread is calling another communicator on this GPU; see `Exclusion`.
         """
         with self._beginning:
             if self.abort_begun:
@@ -152,7 +162,7 @@ class Communicator:
             self.abort_over.set()
 
     def _is_launch_blocked(self) -> bool:
-        """Wait for the call that is under way, and return True if it is a launch that does not return."""
+        """Return True if another thread is stuck in a launch. Wait for any other NCCL call to return."""
         while not self._calling.acquire(timeout=_TURN_S):
             if self.launching_since is not None:
                 return True
@@ -161,7 +171,7 @@ class Communicator:
 
 
 class NcclWork(Work):
-    """torch's Work for an NCCL operation, with queries that any thread may make at any moment."""
+    """A wrapper around torch's Work for an NCCL operation, which any thread can query safely."""
 
     def __init__(self, inner: Work, communicator: Communicator, token: object) -> None:
         super().__init__()

@@ -1,8 +1,10 @@
-"""Keep aborts and initializations apart from the calls to other NCCL communicators on the same GPU (H8).
+"""Prevent NCCL aborts and initializations from overlapping with other NCCL calls on the same GPU.
 
 NCCL requires that no thread is inside an NCCL call while a communicator is aborted. It also forbids calls
-from several threads at once to the communicators of one GPU. ftkit controls its own launches. It cannot see
-the script's launches, but it knows that there are none while the script's thread waits inside ftkit.
+from several threads at once to the communicators of one GPU (invariant H8).
+
+ftkit can delay its own collectives, but it cannot see those of the training script, such as FSDP2's. It only
+knows that the script launches none while the training thread is inside a call to ftkit.
 """
 
 from __future__ import annotations
@@ -17,26 +19,28 @@ from ftkit.groups.threads import process_ends
 _LOOK_S = 0.02
 
 SCRIPT_S = 1.0
-"""The seconds that the abort of a communicator with running kernels waits for the script's thread.
+"""How many seconds an abort waits for the training thread to call ftkit, if NCCL kernels are running.
 
-The abort then starts anyway, because the script may itself be waiting for those kernels.
+The abort then starts anyway, because the training thread may be blocked on those kernels.
 """
 
 _ABORT_S = 5.0
-"""The maximum seconds for which the script's thread waits for aborts.
+"""How many seconds ftkit blocks the training thread at most while an abort is running.
 
-An abort waits for the script's kernels. In a pipeline, these kernels may need the script to continue.
+The limit prevents a deadlock. An abort waits for the script's GPU kernels, and with pipeline parallelism
+those kernels may finish only if the script continues.
 """
 
 _ISSUE_S = 0.2
-"""The seconds that are reserved for torch to call NCCL's non-blocking initialization.
+"""How many seconds other NCCL calls are delayed while torch starts to initialize a communicator.
 
-torch does not report when that call has returned. It makes the call after one round trip to a store.
+A fixed time is used because torch does not report when its non-blocking call to NCCL has returned. torch
+makes that call after one round trip to a store.
 """
 
 
 class Exclusion:
-    """Decides when each of ftkit's communicators on one GPU may call NCCL."""
+    """Makes the launches, aborts and initializations of ftkit's communicators on one GPU take turns."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -58,9 +62,10 @@ class Exclusion:
 
     @contextmanager
     def launch(self, communicator: object) -> Iterator[None]:
-        """Wrap a launch, which first waits for the aborts of other communicators.
+        """Wrap the launch of a collective. Before the launch, wait until no other communicator is aborting.
 
-        The wait ends early if `communicator` is to be aborted. The caller must not launch in that case.
+        The wait ends early if an abort of `communicator` itself was requested. The caller must then not
+        launch.
         """
         with self._changed:
             self._wait(lambda: communicator in self._to_abort or not (self._aborting or self._is_issuing()))
@@ -86,10 +91,11 @@ class Exclusion:
 
     @contextmanager
     def abort(self, communicator: object, *, is_idle: Callable[[], bool]) -> Iterator[None]:
-        """Wrap an abort, which first waits until no thread can be calling another communicator.
+        """Wrap the abort of `communicator`. First wait until no thread can be calling another communicator.
 
-        `is_idle` returns whether `communicator` has no operation left. Nothing can be waiting for an idle
-        communicator, so its abort waits for the script's thread without a time limit.
+        If the script uses NCCL itself, the abort must wait until the training thread enters `script_waits`.
+        That wait is limited to `SCRIPT_S` while `communicator` has unfinished operations, because the script
+        may be blocked on them. `is_idle` returns True if there are no such operations.
         """
         until = time.monotonic() + SCRIPT_S
 
@@ -118,9 +124,10 @@ class Exclusion:
 
     @contextmanager
     def script_waits(self) -> Iterator[None]:
-        """Wrap code during which the script launches nothing on its own communicators.
+        """Mark a `with` block in which the training script does not use its own NCCL communicators.
 
-        From the first call on, aborts wait for such a block. The block ends only after these aborts.
+        Once this method has been called, aborts are delayed until the script is inside such a block. At its
+        end, the block waits for those aborts to finish, for up to `_ABORT_S`.
         """
         with self._changed:
             self._script_has_nccl = True

@@ -51,10 +51,10 @@ def abort(handle: int) -> None:
 
 @contextmanager
 def group() -> Iterator[None]:
-    """Group this thread's calls to NCCL.
+    """Wrap a `with` block in `ncclGroupStart` and `ncclGroupEnd`.
 
-    An abort inside a group stops the communicator's operations immediately. NCCL frees the communicator only
-    when the group ends.
+    An abort inside the block stops the communicator's operations immediately. NCCL frees the communicator
+    only when the block ends.
     """
     _check(_function("ncclGroupStart")())
     try:

@@ -38,13 +38,13 @@ from ftkit.groups.work import FailedWork, StreamWork
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.1
-"""The seconds between two checks of a session's pending collectives."""
+"""The seconds between two checks of the pending collectives for errors and timeouts."""
 
 _INIT_S = 120.0
-"""The seconds that NCCL's initialization may take at least, once all ranks have met.
+"""The minimum timeout for NCCL's initialization, in seconds from the moment when all ranks have met.
 
-The first initialization in a process can take a minute, and NCCL retries a connection for as long. This limit
-does not delay the recovery from a death, because the quorum ends and aborts the rendezvous.
+The first initialization in a process can take a minute, and NCCL retries a connection for a minute too. If a
+replica dies, ftkit abandons the initialization without waiting for this timeout.
 """
 
 _INITIALIZING = (
@@ -169,8 +169,9 @@ class ProcessGroupNCCL(ProcessGroup):
     def _build(self, attempt: Attempt, *, is_ahead: bool = False) -> Session:
         """Create the communicator, and test it with an all-reduce.
 
-        With `is_ahead`, the current communicator is still in use. The test is then left out, because the
-        ranks would launch the kernels of the two communicators in different orders.
+        `is_ahead` means that training continues on the previous communicator. The test is then skipped,
+        because it could deadlock: the ranks might launch the kernels of the two communicators in different
+        orders.
         """
         torch.cuda.set_device(self._device)  # A new thread would otherwise use device 0.
         if not self._exclusion.wait_for_aborts(attempt.left_s()):
@@ -216,7 +217,7 @@ class ProcessGroupNCCL(ProcessGroup):
         return session if isinstance(session, FailedWork) else session.launch(start, tracked=tracked)
 
     def script_waits(self) -> AbstractContextManager[None]:
-        """Return a context in which the script launches nothing on its own NCCL communicators."""
+        """Mark a `with` block in which the training script does not use its own NCCL communicators."""
         return self._exclusion.script_waits()
 
     def close(self) -> None:

@@ -1,8 +1,8 @@
-"""Run the rendezvous of a quorum's members at a store, within a deadline and with immediate abort.
+"""Connect the ranks of a new process group through a store, with a deadline and a way to abort.
 
-This module decides when a rendezvous has failed and which ranks the error names. torch's calls may block for
-a long time, so each attempt runs on its own thread, which exits as soon as its sockets are shut down. The
-caller decides what is built once all members have joined.
+This module decides when the rendezvous has failed, and which ranks to name in the error. torch's calls may
+block for a long time, so each attempt runs on its own thread. Shutting down the attempt's sockets ends that
+thread. The caller supplies the function that creates the process group once all ranks have arrived.
 """
 
 from __future__ import annotations
@@ -136,7 +136,10 @@ class Attempt:
             self.timeout_s = timeout_s
 
     def wait(self) -> bool:
-        """Wait until the attempt has settled. Return False if the deadline, which may move, passes first."""
+        """Wait until the attempt has succeeded, failed or been aborted. Return False on timeout.
+
+        A call to `extend` during the wait postpones the timeout.
+        """
         while not self.settled.wait(self.left_s()):
             if time.monotonic() >= self.deadline:
                 return False
@@ -164,7 +167,7 @@ class Attempt:
             del error  # Avoid a reference cycle through this frame.
 
     def discard(self, why: str) -> None:
-        """Abort the attempt and free its process group, unless that was taken. This is thread safe."""
+        """Abort the attempt, and free its process group if `take` has not returned it. Thread safe."""
         with self._lock:
             if self._is_taken:
                 return

@@ -12,7 +12,7 @@ uses; 2.16 removes the older class. The following holds for both classes:
 * A launch polls NCCL until the kernel is in the stream. NCCL may first have to connect to a peer.
 * A communicator that is being formed cannot be aborted: the older class waits, and the newer does nothing.
 
-For that reason the newer class's `reconfigure` is not used. It also forms a new communicator, which would
+ftkit therefore does not use `ProcessGroupNCCL2.reconfigure`. That method forms a new communicator, and would
 block the next quorum while it waits for a dead member. A separate group for each quorum can be abandoned.
 
 `tests/groups/test_torch_nccl.py` reports which of these assumptions a torch release has changed.
@@ -54,8 +54,9 @@ Unless the value is 0, the newer class ends the process at the first launch afte
 PATIENCE = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 """The environment variable that sets how many seconds `ProcessGroupNCCL` waits for NCCL (default: 1800).
 
-torch reads the variable once, in the first collective of the process. That collective may be the script's
-own. The variable therefore only limits how long an abandoned initialization keeps its thread and sockets.
+torch reads the variable only once, in the first collective of the process. The script may run that collective
+before ftkit sets the variable, so ftkit cannot rely on it to detect failures. ftkit sets it only so that an
+abandoned initialization frees its thread and sockets sooner.
 """
 
 STORE_TAKES_LISTENER: dict[str, Any] = {} if torch.__version__ >= "2.16" else {"use_libuv": False}
@@ -71,14 +72,14 @@ _libc.getenv.restype = ctypes.c_void_p
 
 
 class _Switch:
-    """A one-digit environment variable that any thread can change for a moment, without calling `setenv`.
+    """A one-digit environment variable that can be changed safely while other threads are running.
 
-    `setenv` and `unsetenv` move the list of variables, which can crash a thread that is in `getenv`. `putenv`
-    instead makes the environment refer to a buffer of ours, and a change overwrites one byte in that buffer.
+    `setenv` and `unsetenv` may reallocate the environment, which can crash a thread that is in `getenv`. This
+    class instead registers its own buffer once with `putenv`. Each change overwrites one byte of that buffer.
     """
 
     def __init__(self, name: str, *, default: bytes, ours: bytes) -> None:
-        """Describe a variable by torch's default value, and by the value for ftkit's groups."""
+        """Store the variable's name, torch's `default` value, and the value that ftkit needs (`ours`)."""
         self._names = (name.encode(), name.removeprefix("TORCH_").encode())  # torch reads both names.
         self._default, self._ours = default, ours
         self._entry = ctypes.create_string_buffer(name.encode() + b"=" + default)
@@ -118,9 +119,9 @@ def _newer_class() -> Any:
 
 
 def prepare(init_s: float) -> None:
-    """Check torch's version, and make all additions to the environment. Call this on the script's thread.
+    """Check torch's version, and set the environment variables that ftkit's NCCL groups need.
 
-    `init_s` is the longest time that the initialization of a communicator may take.
+    Call this on the script's thread. `init_s` is the timeout for initializing a communicator.
     """
     if torch.__version__ < OLDEST:
         raise ConfigError(
@@ -159,8 +160,8 @@ def make_backend(store: Any, rank: int, size: int, device: torch.device, within_
 def initialize(backend: Any, device: torch.device) -> None:
     """Initialize the communicator without launching a kernel. The call blocks, but releases the GIL.
 
-    Without this call, the older class would initialize another communicator for each pair of ranks that uses
-    `send` and `recv`. Such an initialization could not be aborted.
+    Without this call, `ProcessGroupNCCL` would initialize another communicator for each pair of ranks that
+    uses `send` and `recv`. Such an initialization could not be aborted.
     """
     if _newer_class() is not None:
         backend.options.lazy_init = False  # The constructor would have blocked while it held `_making`.
@@ -178,7 +179,7 @@ def why_no_handle() -> str | None:
 
 
 def formed(backend: Any) -> int | None:
-    """Remove the timeout that applied while the communicator was forming, and return NCCL's handle for it.
+    """Finish the setup of a new communicator: remove its timeout, and return its `ncclComm_t` address.
 
     Return None if ftkit cannot call NCCL directly.
     """
@@ -188,7 +189,7 @@ def formed(backend: Any) -> int | None:
 
 
 def abort_in_group(backend: Any, handle: int) -> None:
-    """Call NCCL's abort on this thread, so that the abort becomes part of an open `libnccl.group`."""
+    """Abort a communicator on the calling thread. Call this inside a `with libnccl.group()` block."""
     if _newer_class() is not None:
         backend.abort()
         return

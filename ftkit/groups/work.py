@@ -185,7 +185,7 @@ class StreamOwner(Protocol):
     """What a `StreamWork` needs to know about the NCCL process group that runs its collective."""
 
     def problem(self) -> GroupError | None:
-        """Return the error that has made the session unusable, or None if the session is healthy."""
+        """Return the error that has made the process group unusable, or None if the group is healthy."""
 
     def failed(self, message: str) -> GroupError:
         """Record a failed operation, and return the error that its caller should see."""
@@ -203,7 +203,7 @@ class StreamWork(Work):
     """
 
     in_stream_order = True
-    """Whether `wait()` blocks only the stream; this is False for a barrier."""
+    """Whether `wait()` blocks only the CUDA stream. It is False for a barrier, which blocks the CPU too."""
 
     def __init__(self, inner: Work, owner: StreamOwner) -> None:
         super().__init__()

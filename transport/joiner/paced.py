@@ -18,7 +18,10 @@ from transport.joiner.receive import Receiver
 BURST_S: Final = 0.003
 """The seconds that one burst should take on a link with a short round trip."""
 ROUND_TRIPS: Final = 3
-"""On a slower path, a burst takes this many round trips. The link is idle for one round trip after it."""
+"""The minimum duration of a burst, in network round trips.
+
+The link is idle for one round trip after each burst, so shorter bursts would waste too much bandwidth.
+"""
 MIN_BURST: Final = 64 << 10
 
 
@@ -43,7 +46,7 @@ class PacedReceiver(Receiver):
         It includes the source's wait for the GIL. A busy source therefore gets fewer and larger requests.
         """
         self._at = self._asked = self._end = 0
-        """The offsets up to which the bytes have arrived, have been requested, and are wanted."""
+        """Three byte offsets: the end of the received data, of the current burst, and of the whole range."""
         self._answered_at: float | None = None
         """The time at which the current response began, or None if that response is not a whole burst."""
 
