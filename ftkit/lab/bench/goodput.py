@@ -135,7 +135,7 @@ def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]
 
 
 def too_slow(rows: list[Row], groups: int, period_ms: float) -> str:
-    """Return a warning if a system did not keep the period without faults, or "" if all systems did."""
+    """Return a warning if a system's steps took longer than `period_ms` even without faults, or else ""."""
     slow = [
         row["system"]
         for row in rows
@@ -150,7 +150,7 @@ def too_slow(rows: list[Row], groups: int, period_ms: float) -> str:
 
 
 def _check(args: Namespace) -> None:
-    """Raise ConfigError for arguments that would make the run fail after minutes."""
+    """Raise ConfigError now for invalid arguments, so that the benchmark does not fail minutes later."""
     if args.kills < 1:
         raise ConfigError(f"--kills {args.kills}: must be at least 1")
     for flag, value in (("--kill-every", args.kill_every), ("--undisturbed", args.undisturbed)):
@@ -181,7 +181,7 @@ def _versions() -> dict[str, str]:
 
 
 def _ftkit_loss_over(rows: list[Row]) -> dict[str, float]:
-    """Return ftkit's loss divided by each other system's loss."""
+    """Return the throughput that ftkit lost to the kills, divided by what each other system lost."""
     losses = {row["system"]: row["loss_percent"] for row in rows if "error" not in row}
     own = losses.pop("ftkit", None)
     return {name: round(own / loss, 2) for name, loss in losses.items() if own is not None and loss > 0}

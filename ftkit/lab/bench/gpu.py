@@ -43,7 +43,7 @@ NO_HARDWARE_ERROR = (
 
 
 class Variant(NamedTuple):
-    """How a job differs from the ordinary job. Faults with the same variant share one job."""
+    """The special setup that a fault needs in the benchmark's job. Faults with equal setups share one job."""
 
     own_collective: bool = False
     over_sockets: bool = False
@@ -176,7 +176,7 @@ def _steps_and_kill(job: LocalJob, steps: int, *, counts_syncs: bool) -> Row:
 
 
 def _inject(job: LocalJob, variant: Variant, todo: list[str], progress: Progress) -> list[Row]:
-    """Inject the faults that suit the job, and remove them from `todo`.
+    """Inject the faults in `todo` that this job is set up for, and remove them from `todo`.
 
     Stop if the job does not recover from a fault. The remaining faults then need a new job.
     """

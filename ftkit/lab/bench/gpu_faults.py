@@ -17,7 +17,7 @@ from ftkit.lab.oracle.survivors import pauses
 
 
 def ask(job: LocalJob, name: str, request: str) -> float:
-    """Make a request of the running replica `name`, and return the number that the replica answers."""
+    """Send `request` to the running replica `name`, and return its numeric answer."""
     answer = job.setup.folder / f"{name}.{request}.answer"
     (job.setup.folder / f"{name}.{request}").touch()
     job.wait_for(answer.exists, f"{name} to answer the request {request!r}")
@@ -52,7 +52,7 @@ def death_before_first_bucket(job: LocalJob) -> list[Row]:
 
 
 def death_after_own_collective(job: LocalJob) -> list[Row]:
-    """Let a joining replica die before its first gradients, in a job whose script has used NCCL itself."""
+    """Kill a joining replica before it sends gradients, in a script that has run its own NCCL collective."""
     return [_joiner_dies(job, "first-bucket", "death before the first bucket, script has used NCCL")]
 
 

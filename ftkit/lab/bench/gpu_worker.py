@@ -30,21 +30,21 @@ from ftkit.lab.journal import write
 from ftkit.runtime.connections import Connections
 
 _ARRIVE_S = 1.0
-"""The seconds that a dying replica gives its peers to begin their wait for it."""
+"""How many seconds a replica sleeps before it kills itself, so that its peers are already waiting for it."""
 
 _GRADIENT_BYTES = 2**15
 """A connection that sends more bytes than this in one step carries gradients."""
 
 
 class Requests:
-    """The requests for this rank, and the journal in which the rank reports on them."""
+    """Receives the benchmark's requests to this rank, such as to inject a fault, and reports the results."""
 
     def __init__(self, journal: Path) -> None:
         self._journal, self._replica = journal, os.environ["FTKIT_REPLICA_ID"]
         self._is_first_rank = os.environ.get("RANK", "0") == "0"
 
     def take(self, request: str) -> bool:
-        """Return True, once, if the request has been made."""
+        """Return True if the benchmark has made this request, and remove the request."""
         path = self._journal.parent / f"{self._replica}.{request}"
         if not (self._is_first_rank and path.exists()):
             return False
@@ -125,7 +125,7 @@ def count_syncs(step: Callable[[], None]) -> float:
 def main(args: Any) -> None:
     """Train forever as one rank of one replica group."""
     requests = Requests(Path(args.journal))
-    if args.over_sockets:  # Replicas on different hosts cannot use NVLink or shared memory.
+    if args.over_sockets:  # Fake one host per replica, so that NCCL avoids NVLink and shared memory.
         os.environ.update(
             NCCL_NET="Socket", NCCL_HOSTID=os.environ["FTKIT_REPLICA_ID"], NCCL_MNNVL_ENABLE="0"
         )

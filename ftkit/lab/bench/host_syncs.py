@@ -14,7 +14,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 _READS = {"_local_scalar_dense", "equal", "is_nonzero", "nonzero", "masked_select", "bincount", "_unique2"}
-"""The operators whose result, or the size of whose result, the CPU must read."""
+"""The operators that make the CPU wait, because it needs the value or the size of their result."""
 
 
 class _Operators(TorchDispatchMode):

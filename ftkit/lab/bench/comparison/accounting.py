@@ -36,8 +36,8 @@ def read_commits(journal: Path) -> list[Commit]:
 def useful(commits: Iterable[Commit]) -> list[Commit]:
     """Return one record for each step that was not rolled back, in the order of the steps.
 
-    A record replaces all earlier records with the same or a higher step number. This rule removes both the
-    steps that a restart from a checkpoint has discarded and the other replicas' records of the same step.
+    Each record replaces all earlier records with the same or a higher step number. This drops the steps that
+    were lost in a restart from a checkpoint. It also drops duplicates, since every replica logs each step.
     """
     kept: list[Commit] = []
     for commit in sorted(commits, key=lambda commit: commit.monotonic):
@@ -66,16 +66,17 @@ class Timeline:
         return (last - first) / (until - since)
 
     def usual_rate(self, since: float, until: float) -> float:
-        """Return the median rate over overlapping windows, each a fifth of the period between two times.
+        """Return the typical number of useful batches per second between two times.
 
-        A mean would drop with each chance delay, which would make the losses to faults look smaller.
+        The result is the median over overlapping windows, each a fifth of the period long. Random delays
+        would lower a mean, and a lower baseline would make the faults look cheaper.
         """
         window_s = (until - since) / 5
         starts = np.linspace(since, until - window_s, 41).tolist()
         return statistics.median(self.rate(start, start + window_s) for start in starts)
 
     def lost_s(self, times: Sequence[float], undisturbed: float) -> list[float]:
-        """Return by how many seconds the run has fallen behind at each time, counted from the first time.
+        """Return, for each given time, how many seconds of training the run has lost since the first of them.
 
         `undisturbed` is the number of batches per second without faults.
         """
@@ -83,11 +84,11 @@ class Timeline:
         return [at - times[0] - (num - done[0]) / undisturbed for at, num in zip(times, done, strict=True)]
 
     def missing_batches(self, since: float, until: float) -> int:
-        """Return how many batches the steps between two times lacked because a replica did not take part."""
+        """Return how many batches were lost between two times because steps ran with fewer replicas."""
         return sum(self.groups - step.batches for step in self.steps if since < step.monotonic <= until)
 
     def longest_pause_s(self, since: float, until: float) -> float:
-        """Return the longest time without a useful step that overlaps the period between two times."""
+        """Return the longest gap between useful steps, among the gaps that overlap the given period."""
         times = [step.monotonic for step in self.steps]
         gaps = itertools.pairwise([min(since, times[0]), *times, max(until, times[-1])])
         return max(end - start for start, end in gaps if end > since and start < until)

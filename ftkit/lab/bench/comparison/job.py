@@ -38,9 +38,9 @@ class Run:
 
 
 class Host:
-    """One command and all of its descendants, which represent one machine.
+    """A simulated machine, which consists of one command and all of its child processes.
 
-    The processes are recognized by a temporary folder of their own, which they inherit in `TMPDIR`.
+    Each host has its own `TMPDIR`. Its processes inherit that variable, and are identified by it.
     """
 
     def __init__(self, folder: Path, argv: Sequence[str]) -> None:
@@ -115,7 +115,7 @@ class Job:
             else:
                 self._replicas[planned.victim].process.send_signal(signal.SIGCONT)
         _sleep_until(since + schedule.seconds)
-        # Only a later step shows how much of the last work was useful.
+        # Wait for one more step, which shows how much of the work at the end of the schedule was kept.
         self._wait(lambda: self._commits()[-1].monotonic > since + schedule.seconds, "training to continue")
         commits = self._commits()
         return Run(
@@ -145,7 +145,7 @@ class Job:
         return read_commits(self._journal)
 
     def _are_standbys_ready(self) -> bool:
-        """Return whether all standbys have finished their imports, after which each starts a keeper."""
+        """Return whether all standby processes have started their sidecar, which shows they are ready."""
         keepers = set(processes("cmdline", "ftkit.keeper"))
         return all(len(keepers.intersection(host.pids())) >= 2 for host in self._replicas)
 

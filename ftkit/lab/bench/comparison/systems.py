@@ -22,23 +22,29 @@ AGENT = ("--max-restarts=1000000", "--monitor-interval=0.05")
 FORKING = ("--start-method=fork", "--run-path")
 """The flags with which torchrun forks each worker from its agent, so that the worker inherits the imports."""
 PRELOADED = f"torch._dynamo, {__package__}.workload"
-"""The modules that a forking agent imports in advance, which gives it the equivalent of ftkit's standby.
+"""The modules that torchrun's agent imports before it forks workers, so that restarts skip these imports.
 
-Plain torchrun imports `torch._dynamo` when it logs its first failure. Only its later restarts are fast.
+This gives torchrun the same advantage as `ftkit launch --standby`. Plain torchrun imports `torch._dynamo`
+only when it logs its first failure, so its first restart would be slow.
 """
 WAITING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=2"
 SHRINKING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=4,last_call_timeout=2"
-"""The settings of torchrun's rendezvous, in whole seconds, with a fixed or a variable number of nodes.
+"""The settings of torchrun's rendezvous.
 
-An agent polls once per second and caches the result for another second. With shorter times in `SHRINKING`,
-live agents remove each other, and then train as separate jobs.
+`WAITING` is for a fixed number of nodes, and `SHRINKING` for an elastic job. The times are whole seconds. An
+agent polls once per second and caches the result for another second. With shorter times in `SHRINKING`, live
+agents would consider each other dead, and then train as separate jobs.
 """
 CHECKPOINT_EVERY_S = 0.5
-"""Young's optimal interval, sqrt(2 * stall * time between faults), for a stall of 4 ms and 30 s."""
-SHRINK_AFTER_S = 5.0
-"""If a victim is away for longer than this, torchrun continues without it.
+"""The seconds between torchrun's checkpoints.
 
-Shrinking and growing restart all ranks twice, so torchrun loses less by waiting for a quick return.
+Young's formula gives the optimal interval as sqrt(2 * time to save * time between faults). This value assumes
+4 ms to save, and a fault every 30 s.
+"""
+SHRINK_AFTER_S = 5.0
+"""If a killed replica stays away for more seconds than this, torchrun is set up to continue without it.
+
+For a shorter absence, waiting is cheaper, because torchrun restarts all ranks to shrink and again to grow.
 """
 
 _HERE = Path(__file__).parent

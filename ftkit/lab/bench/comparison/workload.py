@@ -24,9 +24,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 TEXT_BYTES = 500_000
 COMPUTE_SHARE = 0.7
-"""The part of the period that the forward and backward passes take at least.
+"""The fraction of each step's fixed duration to which the forward and backward passes are padded.
 
-The rest is available for averaging the gradients, the commit and the update. Any longer wait delays the step.
+The rest is available for averaging the gradients, the commit and the update. If these need more time, the
+step takes longer.
 """
 
 
