@@ -110,7 +110,7 @@ class ForwardWrites:
         return True
 
     def _was_copied_ahead(self, parameter: torch.Tensor) -> bool:
-        """Return whether this replica has hashed the parameter as frozen, before its first step."""
+        """Return whether this replica cached the parameter's checksums as a frozen tensor while joining."""
         is_plain = type(parameter) is nn.Parameter and parameter.layout is torch.strided
         return is_plain and self._engine.state.checksums.tracks(parameter)
 

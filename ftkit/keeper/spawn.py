@@ -1,8 +1,8 @@
-"""Create the keeper's process, either when a trainer needs it or ahead of time.
+"""Start the keeper, the sidecar process that talks to etcd, either on demand or ahead of time.
 
-A new keeper imports gRPC, which takes about 0.3 s, and then waits for its settings on standard input. A
-standby (`ftkit launch --standby`) creates the process ahead of time, so that a restart does not wait for
-these imports. The waiting keeper has no connection to etcd, and exits when its standard input is closed.
+A new keeper imports gRPC, which takes about 0.3 s, and then waits for its settings on standard input. With
+`ftkit launch --standby`, the keeper is started ahead of time, so that a restart does not wait for the import.
+The waiting keeper has no connection to etcd, and exits when its standard input is closed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from ftkit import errors
 from ftkit.config import child_environment
 
 _UNREAD = ("MASTER_PORT", "TORCH", "NCCL_", "CUDA_")
-"""The prefixes of variables that often change while a rank starts, and that a keeper does not read."""
+"""The prefixes of environment variables that the keeper does not read.
+
+They often change while a rank starts. Such a change is no reason to replace a keeper that is already waiting.
+"""
 _waiting: list[tuple[subprocess.Popen[bytes], dict[str, str]]] = []
 """The keeper that was created ahead of time, if there is one, and the environment that it has inherited."""
 

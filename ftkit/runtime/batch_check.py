@@ -32,7 +32,7 @@ _STEPS = 4
 _REMEMBERED = 256
 """The maximum number of batch hashes that are remembered. The job's earliest hashes are the ones kept."""
 _SAMPLE = 1 << 18
-"""How many elements of a large input are hashed, at least."""
+"""The minimum number of elements that are sampled from a large input tensor for its hash."""
 _DEPTH = 4
 """How deeply tensors may be nested in the arguments of a model."""
 

@@ -1,15 +1,18 @@
-"""The connections between the members of a quorum: a vote channel and a process group for gradients.
+"""The connections between the replicas that train together (a quorum).
 
-The two connections are created together, are aborted together, and last as long as the quorum. The rendezvous
-for the next quorum can run while the current quorum is still training.
+One connection carries the commit votes, and a process group carries the gradients. Both are created and
+aborted together, and last as long as the quorum. The next quorum can connect while the current one is still
+training.
 
-A third channel connects the ranks within one replica group. Only this channel outlives a quorum. The ranks
-need it to act together, whatever happens to the quorum.
+A third channel connects the ranks within one replica group. It stays open when the quorum changes, so that
+these ranks can always agree on what to do next.
 
-NCCL may deadlock if a communicator is created while the script's own communicators are in use on the same
-GPU. In a replica group with several ranks, an NCCL group is therefore created only when the caller needs it,
-while that caller waits and the GPU is idle (H8). If every replica group has one rank, the script has no such
-communicators. The NCCL group of a planned quorum is then prepared while the current quorum is still training.
+Creating an NCCL communicator may deadlock while the script uses its own communicators on the same GPU, as
+FSDP2 does. A replica group with several ranks therefore postpones the creation until it needs the
+communicator. It then blocks the script and waits for the GPU to be idle (invariant H8).
+
+If every replica group has one rank, the script has no communicators of its own. When a replica joins or
+leaves, the next communicator is then created in the background while training continues.
 """
 
 from __future__ import annotations
@@ -48,9 +51,10 @@ _FORMS_S = 1.0
 """How many seconds `abort` waits for a process group whose rendezvous is still running."""
 
 _PREPARATIONS = 2
-"""After how many failed preparations in a row the next NCCL group is created in the usual way.
+"""How many attempts in a row may fail to create the next NCCL group in the background.
 
-For example, the GPU may lack the memory for two communicators.
+After that, training pauses while the group is created. An attempt fails, for example, if the GPU lacks the
+memory for two communicators.
 """
 
 _ANY_TIME = nullcontext()
@@ -85,16 +89,16 @@ class Connections:
         self._forming: Task | None = None
         self._form_error: Exception | None = None
         self._postponed: Callable[[], None] | None = None
-        """The call that creates the process group, if the creation has to wait for an idle GPU."""
+        """The postponed call that creates the NCCL process group once the GPU is idle, or None."""
         self.forming_since: float | None = None
-        """The monotonic time since which a thread has waited for an NCCL group to form, or None."""
+        """The monotonic time at which a thread began to wait for a new NCCL group, or None if none waits."""
         self._ahead: dict[int, BallotBox] = {}
         """The connections that were opened in advance for the next set of replicas (quorum), by quorum id.
 
         They are opened in the background while training continues. They will carry the commit votes.
         """
         self._prepared: dict[int, Attempt] = {}
-        """The NCCL groups that are being prepared, or are ready, for upcoming quorums, by quorum id."""
+        """The attempts to create the NCCL groups of upcoming quorums in the background, by quorum id."""
         self._failed_preparations = 0
         self._newest_met = 0
         """The id of the newest quorum for which connecting in advance has succeeded."""
@@ -115,7 +119,7 @@ class Connections:
         return BallotBox(timeout_s=timeout_s, hostname=self.host())
 
     def host(self) -> str:
-        """Return the address on which new connections are accepted, or "" to let the route decide."""
+        """Return the address to listen on, or "" if the network route to the peers determines it."""
         return "" if self._bind in WILDCARDS else self._bind
 
     def move(self, bind: str) -> None:
@@ -249,7 +253,10 @@ class Connections:
         return is_nccl and not self.shares_device and self._failed_preparations < _PREPARATIONS
 
     def _prepare(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Wait for all members of a planned quorum, and then create its NCCL group if all of them can."""
+        """Create the next set of replicas' NCCL group while training continues.
+
+        The replicas first meet in a barrier. The group is created only if all of them can create it early.
+        """
         # Earlier releases send 0 in this barrier, and do not prepare.
         (refused,) = votes.highest([-1 if self.prepares else 0])
         plane, store, name = self._place(quorum, records)
@@ -332,10 +339,10 @@ class Connections:
             before.close()
 
     def form(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Form the process group for gradients in the background. The first all-reduce waits for it.
+        """Create the process group for gradients in the background. The first all-reduce waits for it.
 
-        A group that was prepared is used at once. If `shares_device` is True, the group is not formed until
-        `formed` is called.
+        If `meet_ahead` has already created the group, switch to it immediately. If the script may be using
+        NCCL on the same GPU (`shares_device`), postpone the creation until `formed` is called.
         """
         plane, store, name = self._place(quorum, records)
         limit = self._settings.rendezvous_timeout
@@ -376,11 +383,11 @@ class Connections:
 
     @property
     def shares_device(self) -> bool:
-        """Whether the gradients use NCCL on a GPU on which the script may run NCCL collectives too."""
+        """Whether ftkit and the training script may both run NCCL collectives on this rank's GPU."""
         return not self.data.takes_host_tensors and self._settings.group_world_size > 1
 
     def script_waits(self) -> AbstractContextManager[None]:
-        """Return a context for the script's thread, in which NCCL groups may be aborted safely (H8)."""
+        """Mark a `with` block in which the script does not use NCCL, so that NCCL aborts are safe."""
         return self.data.script_waits() if self.shares_device else _ANY_TIME
 
     @property
@@ -416,10 +423,11 @@ class Connections:
         return data.allreduce(tensor) if codec is None else QuantizedWork(data, tensor, codec, sent)
 
     def formed(self) -> ProcessGroup:
-        """Wait for the process group to form and return it, or raise the error that prevented it.
+        """Return the process group for gradients once it is ready, or raise the error from its creation.
 
-        If `is_postponed` is True, the caller must be the thread that runs the script. All ranks of the
-        replica group must have launched the same collectives of the script by then (H8).
+        If the creation was postponed (`is_postponed`), this call starts it, and must run on the script's
+        thread. All ranks of the replica group must call it at the same point in the script. Otherwise, NCCL
+        may deadlock (invariant H8).
         """
         if self._postponed is not None:
             with self.script_waits():
@@ -442,10 +450,10 @@ class Connections:
             raise Aborted(self._aborted)
 
     def is_missed_before(self) -> bool:
-        """Return whether another replica still waits on the old vote connection, which this rank has left.
+        """Detect and break a deadlock between the old and the new connection for commit votes.
 
-        The two would wait for each other, so this method then aborts the old connection. Any thread may call
-        this method.
+        Another replica may still be waiting on the old connection after this rank has switched to the new
+        one. In that case, abort the old connection and return True. Any thread may call this method.
         """
         before = self._previous
         if before is None or not before.is_missed(1):
@@ -484,7 +492,7 @@ class Connections:
 
 
 def told_by_each(votes: BallotBox, number: int) -> list[int]:
-    """All-gather a non-negative integer from each voter, and return the integers in rank order."""
+    """All-gather a non-negative integer over the vote connection, and return the integers in rank order."""
     return votes.highest([number * (rank == votes.rank) for rank in range(votes.size)])
 
 

@@ -64,9 +64,9 @@ class Divergence:
         *,
         is_up_to_date: bool,
     ) -> None:
-        """Compare the members' states parameter by parameter; all members call this together.
+        """Find the parameters that differ between replicas. All replicas must call this method together.
 
-        A parameter that any member has exempted becomes exempt on all members.
+        If any replica allows a parameter to differ, all replicas allow it from then on.
         """
         names = _names(models, optimizers)
         most, fewest = highest([len(names), -len(names)] if is_up_to_date else [_ABSENT] * 2)

@@ -1,6 +1,6 @@
-"""Connect the runtime parts of one rank, and offer them to ftkit's own wrappers and adapters.
+"""Implement `ftkit.Manager` for one rank, by creating and connecting the parts of the runtime.
 
-`ftkit.Manager` is the public face of an `Engine`. Nothing in this module is public API.
+ftkit's own wrappers and framework adapters use the `Engine` directly. Nothing in this module is public API.
 """
 
 from __future__ import annotations
@@ -89,9 +89,9 @@ class Engine:
         self.objects = StateObjects()
         """The objects that the script has passed as `state=` or to `register_state`."""
         self._in_models: set[torch.Tensor] = set()
-        """The parameters of the models that were declared."""
+        """The parameters of all models that were passed to `declare_model`."""
         self._in_optimizers: set[torch.Tensor] = set()
-        """The parameters of the optimizers that were declared."""
+        """The parameters of all optimizers that were passed to `declare_optimizer`."""
         self.commits, self.aborts, self.heals, self.before_votes, self._give_ups, self._begins = (
             Hooks(self.current_step) for _ in range(6)
         )
@@ -199,7 +199,7 @@ class Engine:
             opened.callback(monitor.close)
 
     def _move(self, transport: Transport, address: Address, *, is_ours: bool) -> None:
-        """Listen on the host's new address, announce it, and end the quorum that used the old one."""
+        """After the host's address has changed, listen on the new one, announce it, and reconnect."""
         why = f"the address of {self.settings.replica_id} has changed to {address.advertise}"
         if not (is_ours and isinstance(transport, HTTPTransport) and self.settings.is_on_one_host):
             # The script's transport and the connections between the group's hosts cannot be moved.
@@ -538,7 +538,10 @@ class Engine:
         return self.step.current_step if self.peers is None else self._merged
 
     def read_step(self) -> int:
-        """Return `current_step()` to the script, whose loop may end by that number."""
+        """Return `current_step()` for a call from the script.
+
+        The checkpoint code is told of the call, because the script may use the number to end its loop.
+        """
         if self.checkpoints is not None:
             self.checkpoints.contents.loop.read(is_within_step=self.step.started and not self.step.committing)
         return self.current_step()
@@ -678,9 +681,9 @@ class Engine:
         self.leave(ended=ended)
 
     def has_reached_end(self, error: BaseException | None) -> bool:
-        """Return whether `error` still counts as a normal end of training.
+        """Return whether the exception `error` means that training has ended normally.
 
-        That is so if the script only tried to run another step after the job had finished.
+        This is True if the script merely tried to run another step after the job had finished.
         """
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
@@ -749,7 +752,7 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
 
 
 def _shut_down_early(reference: weakref.ref[Engine], script: FrameType | None) -> None:
-    """Like `_shut_down`, but before Python waits for other threads, one of which may still be training."""
+    """Run `_shut_down` before Python joins the remaining threads at exit, since one may still be training."""
     engine = reference()
     if engine is not None and engine.trainer is threading.current_thread():
         _shut_down(reference, script)

@@ -66,7 +66,10 @@ class Healer:
         self._timeout_s = settings.heal_timeout
         """The time limit for a whole state transfer. It applies to both receivers and senders."""
         self.survey = None
-        """The record of the large tensors that do not change, if the transport can offer them to joiners."""
+        """Tracks the large tensors that training does not change, which a joining replica can copy early.
+
+        The value is None if the transport does not support such a copy.
+        """
         if isinstance(transport, HTTPTransport) and not settings.alone:
             self.survey = Survey(state, transport)
         self.show_progress: Callable[[int, int], None] = lambda done, total: None
@@ -99,15 +102,14 @@ class Healer:
 
     @property
     def forms_meanwhile(self) -> bool:
-        """Whether the gradients' process group is created during a state transfer, not after it.
+        """Whether to create the gradients' process group during a state transfer instead of after it.
 
         This is True if the state is sent over that group. It is also True for NCCL, which is slow to connect.
+        A gloo group is otherwise created later, while the replicas compute. Creating it earlier would take
+        CPU time from the transfer, for which all replicas wait.
 
-        Otherwise the group uses gloo, and is created later, while the members compute. Creating the group
-        earlier would take CPU time from the transfer, for which all members wait.
-
-        The choice applies only to a quorum that was planned while the previous quorum was training. In any
-        other quorum, creation starts before the members know that a transfer is needed.
+        The value matters only for a planned change of the replicas, such as a join. In all other cases, the
+        creation starts before the replicas know whether a transfer is needed.
         """
         return (
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
@@ -262,7 +264,7 @@ class Healer:
             self._transport.configure(None)
 
     def step_ended(self) -> None:
-        """Look for tensors that the committed step has not changed, if that is due."""
+        """After a committed step, run the periodic search for tensors that training does not change."""
         if self.survey is not None:
             self.survey.step_ended()
 
@@ -286,9 +288,9 @@ class Healer:
 
     @contextmanager
     def lending(self, quorum_id: int) -> Iterator[None]:
-        """Mark the period in which joining replicas wait for a copy of the script's state.
+        """Mark the `with` block in which joining replicas may download a copy of the script's state.
 
-        `lend` publishes the copy only inside this `with` block. The copy is withdrawn when the block ends.
+        `lend` publishes the copy only inside this block. The copy is withdrawn when the block ends.
         """
         self._lends_in = quorum_id
         try:

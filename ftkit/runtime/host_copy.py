@@ -12,9 +12,9 @@ import torch
 
 
 class HostCopy:
-    """A copy of a tensor in host memory, which is started now and read later.
+    """An asynchronous copy of a tensor to host memory.
 
-    The copy holds the values that the tensor has at this point of the current CUDA stream.
+    The copy is queued on the current CUDA stream, so later kernels on that stream do not affect it.
     """
 
     __slots__ = ("_arrived", "_copy")

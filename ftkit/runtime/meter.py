@@ -28,9 +28,9 @@ logger = logging.getLogger(__name__)
 REPORT_S = 0.25
 """The seconds between two regular reports to the keeper."""
 _FIRST_EXCHANGE = 2
-"""After the set of replicas has changed, they first exchange their times at the vote with this number.
+"""The number of the commit vote at which a new set of replicas first exchanges its step times.
 
-The first vote would be too early. The time that the change took is added to the totals only after that vote.
+The first vote would be too early, because the cost of regrouping is added to the totals only after that vote.
 """
 
 
@@ -73,10 +73,10 @@ class Meter:
         votes move to a new connection. `_channel` is the current connection.
         """
         self._is_agreed = False
-        """Whether this replica's time totals are valid for the whole job.
+        """Whether this replica's time totals are up to date for the whole job.
 
-        A replica that has just copied its state from a peer has outdated totals. They become valid when the
-        replicas next exchange their times.
+        They are outdated on a replica that has just copied its state from a peer, until the replicas next
+        exchange their times.
         """
         self._uncounted: list[tuple[list[float], Sequence[int]]] = []
         """The recent steps that have not been added to the totals yet.

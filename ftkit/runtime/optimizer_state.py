@@ -59,9 +59,9 @@ def _is_from_torch(optimizer: torch.optim.Optimizer) -> bool:
 def prepare_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
     """Create the initial state of an optimizer that has none yet, if that can be done safely.
 
-    This is done for the optimizers in `torch.optim`. Other optimizers are left unchanged, and a joining
-    replica receives their state in new tensors. The exception is an optimizer of sharded parameters: its
-    state is always created, because a rank needs an existing tensor to know which shard to receive.
+    The state is created for the optimizers in `torch.optim`. It is also created for any optimizer of sharded
+    parameters, because a rank needs an existing tensor to know which shard to receive. Other optimizers are
+    left unchanged, and a joining replica receives their state in new tensors.
     """
     for member in members_of(optimizer):
         if member.state:

@@ -49,17 +49,17 @@ from ftkit.runtime.unchanged.copy_ahead import CopyAhead
 logger = logging.getLogger(__name__)
 
 LAST_WORD_S = 2.0
-"""How many seconds a rank waits for a final message.
+"""How many seconds a rank waits for a last message. The limit applies in two situations.
 
 When another rank closes its connections, this rank waits for the sidecar process to report why. At shutdown,
-the replicas wait for each other, so that all of them receive the last vote.
+the replicas wait for each other, so that all of them receive the last commit vote.
 """
 
 SAVE_S = 2.0
 """How many seconds the remaining replicas get to regroup when a replica dies during a step.
 
-After that, they abandon the step. The time is enough after an etcd lease has expired, and does not delay
-training much. The limit does not apply between steps.
+After that, they abandon the step. The limit is long enough to regroup after an etcd lease has expired, and
+short enough not to delay training much. It does not apply between steps.
 """
 
 PREPARE_S = 10.0
@@ -69,9 +69,9 @@ The limit leaves time to exit within the 30 s that schedulers usually allow afte
 """
 
 JUST_NOW_S = 0.3
-"""The time window, in seconds, for blaming a failure on slow replicas.
+"""A time window in seconds, used to decide whether slow replicas have caused a failure.
 
-They are blamed if the watchdog saw a long wait for them within this time before the failure.
+They are blamed if a collective was still in a long wait for them this shortly before the failure.
 """
 
 LOOK_AROUND_S = 1.0
@@ -136,9 +136,9 @@ class Quorums:
         Other threads also change `rank`, for example to report a failure.
         """
         self.offers: dict[int, ev.Offer] = {}
-        """The most recent announcements from the sidecar process, by quorum id.
+        """The sets of replicas (quorums) that the sidecar process has announced most recently, by quorum id.
 
-        Each one lists a set of replicas, with details such as their addresses.
+        Each announcement includes details such as the replicas' addresses.
         """
         self._unmet: dict[str, str] = {}
         """The addresses of the replicas that this rank has not managed to connect to yet, by name.
@@ -275,8 +275,8 @@ class Quorums:
     def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
         """Accept an announced set of replicas (quorum) if it is usable. Return True if so.
 
-        With `follows`, this rank must still be in a quorum, which the new one will replace. Without
-        `follows`, this rank must be in no quorum.
+        `follows` says that the new quorum directly replaces a running one. It is then accepted only if this
+        rank is still in a quorum. Otherwise it is accepted only if this rank is in no quorum.
         """
         with self._lock:
             if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
@@ -287,11 +287,11 @@ class Quorums:
     # -- the driver --------------------------------------------------------------------------------------
 
     def advance(self, *, can_resume: Callable[[], bool] | None = None) -> None:
-        """Advance this rank's state machine until a step can begin.
+        """Do whatever is needed before a step can begin, such as connecting to new replicas or healing.
 
-        Pass `can_resume` when the quorum has failed in the middle of a step. That callback returns whether
-        the step's gradients can be reduced again. The method then returns as soon as the step can continue or
-        has failed. It waits at most `SAVE_S` seconds for a new quorum.
+        To rescue a step that a failure has interrupted, pass `can_resume`. That callback returns whether the
+        step's gradients can be all-reduced again. The method then returns as soon as the step can continue or
+        has failed. It waits at most `SAVE_S` seconds for a new set of replicas.
 
         The method raises the same errors as `Manager.start_step`.
         """
@@ -328,7 +328,7 @@ class Quorums:
             self.progress.return_to_script()
 
     def take_salvage_wait(self) -> float:
-        """Return how long the salvager has waited for quorums since the previous call, in seconds."""
+        """Return the seconds spent waiting for replicas to regroup in mid-step, since the previous call."""
         seconds, self._salvage_wait_s = self._salvage_wait_s, 0.0
         return seconds
 
@@ -364,7 +364,7 @@ class Quorums:
 
     @property
     def _peers_prepare(self) -> bool:
-        """Whether the other members may be creating the NCCL group of a quorum without this replica."""
+        """Whether this replica is leaving while the others may still be creating their next NCCL group."""
         following = self.rank.following
         is_excluded = following is not None and following.seat(self.rank.replica_id) is None
         return is_excluded and self.connections.prepares
@@ -389,8 +389,7 @@ class Quorums:
     def _ask(self, until: float | None) -> None:
         """Ask the sidecar process for a new set of replicas (quorum), and wait for the answer.
 
-        `until` is a deadline on the monotonic clock, for a step that was interrupted. That step is abandoned
-        at the deadline.
+        If a failure has interrupted a step, `until` is the monotonic time at which to give up on that step.
         """
         rank, mailbox = self.rank, self.mailbox
         self.connections.allow_meeting()

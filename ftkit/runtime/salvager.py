@@ -1,11 +1,12 @@
-"""Salvage a step after a peer has died: form a new quorum and redo the all-reduce among the survivors.
+"""Finish the current step after another replica has died, by redoing the all-reduce among the survivors.
 
-The training thread keeps computing meanwhile. Salvaging works only if the script has not received an averaged
-gradient yet, and only if all ranks of all survivors can take part. Otherwise the step is repeated in the new
-quorum.
+This is called salvaging. It runs on a background thread while the training thread keeps computing. It works
+only if the script has not received an averaged gradient yet, and if all ranks of all survivors can take part.
+Otherwise the survivors repeat the whole step.
 
-If the script may be using its own NCCL communicators, this thread must not create or use another one (H8). It
-then only forms the quorum, and the training thread redoes the all-reduce (`TrainingStep.reduce`).
+The background thread must not call NCCL while the script may be using its own NCCL communicators (invariant
+H8). In that case it only regroups the survivors, and the training thread redoes the all-reduce in
+`TrainingStep.reduce`.
 """
 
 from __future__ import annotations

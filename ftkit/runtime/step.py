@@ -1,7 +1,8 @@
-"""Run the steps of one rank on the training thread: reduce, vote, and then commit or repeat.
+"""Run one rank's training steps: all-reduce the gradients, vote on success, and commit or repeat the step.
 
-The pure state machine `Rank` makes all decisions. `Quorums` prepares the quorum for a step, and `Salvager`
-changes the members while this rank computes. Other threads only report that the quorum has ended.
+This code runs on the training thread, and the state machine `Rank` makes all decisions. `Quorums` connects
+the replicas before a step. `Salvager` regroups them if one dies during the step. Other threads only report
+failures.
 """
 
 from __future__ import annotations
@@ -116,9 +117,10 @@ class TrainingStep:
             self._salvager.wake()
 
     def abort(self, quorum_id: int, why: str, *, left_out: bool = False) -> None:
-        """End the quorum `quorum_id` (0 means the current one) and abort the work in flight.
+        """End the current set of replicas (quorum) after a failure, and abort its running collectives.
 
-        `left_out` means that the peers have continued without this member.
+        A nonzero `quorum_id` selects a specific quorum. `left_out` means that the other replicas have
+        continued without this one.
         """
         news = self.quorums.fail(Aborted(why), quorum_id=quorum_id, left_out=left_out)
         # The quorum may also have ended through an error of this member while its work is still in flight.
@@ -285,11 +287,12 @@ class TrainingStep:
         return 1 / max(self.num_replicas(), 1) if self._weight is None else self._weight
 
     def reduce(self, call: Collective) -> Collective:
-        """Start an all-reduce of the current step, on the thread that runs the script.
+        """Start an all-reduce of the current step. Call this on the thread that runs the script.
 
-        The all-reduces are held back while the NCCL group of a new quorum is postponed. They start with the
-        last gradient bucket, or with an all-reduce that is not a bucket. The script may wait for those two
-        kinds, so all ranks of all groups reach them in the same order (H1, H8).
+        After the set of replicas has changed, the new NCCL group may not exist yet. Gradient buckets are then
+        queued. The group is created at the last bucket, or at an earlier all-reduce that is not a bucket.
+        Blocking is safe at these two points, because all ranks of all replicas reach them in the same order
+        (invariants H1 and H8).
         """
         with self._connections.script_waits():
             self.collectives.reduce(call)
@@ -303,9 +306,10 @@ class TrainingStep:
         return self.collectives.paused and self._connections.is_postponed
 
     def _start_held_back(self) -> None:
-        """Create the postponed NCCL group, and start the all-reduces that have waited for it.
+        """Create the postponed NCCL group, and start the queued all-reduces.
 
-        If the quorum fails meanwhile, repeat this in the next quorum until the step is salvaged or lost.
+        If a replica dies meanwhile, try again with the survivors until the all-reduces start or the step
+        fails.
         """
         if not self._connections.shares_device:
             return
@@ -340,9 +344,11 @@ class TrainingStep:
     def ask(self, question: Callable[[BallotBox], T], *, binds: bool = False) -> T | None:
         """Run a small collective over all replicas. Return the result, or None if the step has failed.
 
-        All replicas must call this method at the same point. Set `binds` if the replicas use the result in
-        their computation. The step is then repeated if a replica dies. Between steps, the replicas of the
-        last step take part. Replicas that are about to join do not.
+        All replicas must call this method at the same point. Set `binds` if the step's computation depends on
+        the result. If a replica then dies, the survivors repeat the whole step.
+
+        Between steps, the collective includes the replicas of the last step, but not those that are about to
+        join.
         """
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
@@ -580,10 +586,10 @@ class TrainingStep:
         self.quorums.healer.close()
 
     def close(self, *, finished: bool, ended: bool, saves: bool) -> None:
-        """Wait until the peers have read the last vote, and then leave the job.
+        """Wait until the peers have read the last commit vote, and then leave the job.
 
-        `ended` means that training is complete, and `finished` that this replica records that in etcd. With
-        `saves`, the state is written to a checkpoint unless other replicas continue with it.
+        `ended` means that training is complete. With `finished`, this replica also marks the job as finished
+        in etcd. With `saves`, it writes a checkpoint if no other replica continues training.
         """
         if self.committing:
             self.finish()

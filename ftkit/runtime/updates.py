@@ -29,7 +29,7 @@ class Wrapper(Protocol):
         """
 
     def average_what_is_left(self) -> None:
-        """Average the gradients of the parameters outside the wrapped models."""
+        """Average the gradients of the parameters that belong to no model wrapper, such as ftkit's DDP."""
 
     def mark_averaged(self) -> None:
         """Record that the current gradients are averages."""
@@ -52,7 +52,7 @@ class StepRecord(Protocol):
     turns: Turns
 
     def end(self) -> None:
-        """Average the gradients that are not averaged yet. If there are any, this begins a step."""
+        """Average any gradients that are not averaged yet, and begin a training step for them if needed."""
 
 
 class Updates:

@@ -33,9 +33,10 @@ With a value of 3, it uses at most a quarter of a CPU core.
 """
 
 FIRST_REST_S = 0.05
-"""The seconds that `reread` sleeps before it begins.
+"""How many seconds `reread` waits before it starts to verify the cached checksums.
 
-It starts at the end of a step that has compared the states, and would otherwise delay that slow step further.
+`reread` is started right after the replicas have compared their states, which is already a slow step. The
+wait keeps it from slowing that step further.
 """
 
 
@@ -56,22 +57,25 @@ class _Entry:
     `ftkit.runtime.digest` uses this sum to check that all replicas have equal weights.
     """
     later: list[int] = field(default_factory=list, compare=False)
-    """The value that `Checksums.remember` has cached for this tensor. The list is empty until then."""
+    """A list that holds the result that `Checksums.remember` has cached for this tensor, if there is one."""
 
 
 class Checksums:
-    """The remembered checksums of one rank. One thread at a time may call `learn` and `reread`."""
+    """The cache of tensor checksums for one rank.
+
+    Only one thread at a time may call `learn` or `reread`.
+    """
 
     def __init__(self, piece_bytes: int = DEFAULT_CHUNK) -> None:
         self._piece_bytes = piece_bytes
         self._entries: dict[tuple[torch.device, int, int], _Entry] = {}
         self._scanned: dict[tuple[torch.device, int, int], _Entry | None] = {}
-        """The entries that `scanned_ahead` has found valid, until their first lookup."""
+        """The cache entries that `scanned_ahead` has already checked. Each is removed at its first lookup."""
         self._closed = threading.Event()
         self.has_served_digest = False
-        """Whether the check for diverged replicas has used a cached sum since `reread` last started.
+        """Whether a cached sum was used to compare the replicas' states since `reread` last started.
 
-        If so, `reread` should run again to verify that the cache still matches the memory.
+        If so, `reread` should run again, to verify that the cache still matches the memory.
         """
 
     @cached_property
@@ -129,10 +133,11 @@ class Checksums:
 
     @contextmanager
     def scanned_ahead(self) -> Iterator[None]:
-        """Ask the kernel about all tensors now, so that the first lookup of each inside the block is fast.
+        """Check all cached tensors for writes now, so that lookups inside the `with` block are fast.
 
-        A joiner does this while it waits for its source. The caller must not write to a tensor inside the
-        block before it has looked up that tensor's checksums (I14).
+        A joining replica does this while it waits for the sender. The first lookup of each tensor then skips
+        the check. Inside the block, do not write to a tensor before looking up its checksums, because the
+        write would go unnoticed (invariant I14).
         """
         self._scanned = {key: self._unwritten(key) for key in list(self._entries)}
         try:
@@ -141,18 +146,18 @@ class Checksums:
             self._scanned = {}
 
     def has(self, region: Region) -> bool:
-        """Return whether checksums were computed for a region, even if they are out of date."""
+        """Return whether the cache has checksums for this memory region, even if they are out of date."""
         return region.key in self._entries
 
     def tracks(self, tensor: torch.Tensor) -> bool:
-        """Return whether checksums were computed for a plain tensor, even if they are out of date."""
+        """Return whether the cache has checksums for this tensor, even if they are out of date."""
         return (tensor.device, tensor.data_ptr(), tensor.nbytes) in self._entries
 
     def likely(self, region: Region) -> Sequence[bytes] | None:
         """Return a tensor's cached checksums if they are probably still valid, and otherwise None.
 
-        Unlike `pieces`, this method does not read the tensor's memory. It can therefore miss a write to
-        either end of the tensor, where the tensor fills only part of a memory page.
+        The kernel tracks writes only for whole memory pages. Unlike `pieces`, this method does not check the
+        partial pages at the two ends of the tensor, so it can miss a write there.
         """
         entry = self._unwritten(region.key)
         return None if entry is None else entry.pieces
@@ -226,8 +231,8 @@ def _edges(region: Region) -> tuple[tuple[int, int], tuple[int, int]]:
 def _without_overlaps(regions: Iterable[Region]) -> list[Region]:
     """Return a subset of the regions in which no two regions overlap.
 
-    Before a region is hashed, the kernel's record of writes to its pages is cleared. If a second region
-    shared those pages, its outdated checksums would look valid again.
+    Hashing a region resets the kernel's record of writes to its pages. If a second region shared those pages,
+    earlier writes to it would be forgotten, and its outdated checksums would look valid.
     """
     kept: list[Region] = []
     for region in sorted(regions, key=lambda region: (region.address, -region.nbytes)):
