@@ -204,7 +204,7 @@ def systems(text: str) -> list[str]:
     found = text.split(",")
     if not set(found) <= set(SYSTEMS) or len(set(found)) < len(found):
         raise argparse.ArgumentTypeError(
-            f"{text!r} is not a list of different names from {', '.join(SYSTEMS)}"
+            f"choose from {', '.join(SYSTEMS)}, and name each system only once; got {text!r}"
         )
     return found
 

@@ -233,7 +233,7 @@ class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):
 class Source(msgspec.Struct, frozen=True):
     """A running replica from which a new rank can download tensors.
 
-    `address` belongs to the rank of that replica that corresponds to the new rank.
+    `address` is the address of the running replica's rank with the same index as the new rank.
     """
 
     replica_id: str

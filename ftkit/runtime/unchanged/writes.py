@@ -64,7 +64,7 @@ class WriteWatch:
             self.close()
             logger.info(
                 "the kernel cannot report writes to memory (%s), so large frozen tensors are hashed again "
-                "whenever replicas compare them. This needs Linux 6.7 and the system call userfaultfd",
+                "whenever replicas compare them. To avoid that, use Linux 6.7 and allow userfaultfd",
                 error,
             )
 

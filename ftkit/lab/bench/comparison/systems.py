@@ -135,7 +135,7 @@ def torchrun(schedule: Schedule, port: int, *, period_ms: float) -> System:
 
 
 def _agent(modules: str) -> list[str]:
-    """Return the command that runs torchrun after it has imported the comma-separated modules."""
+    """Return a command that imports `modules`, a comma-separated list, and then runs torchrun."""
     imports = f"import {modules}; " if modules else ""
     return [sys.executable, "-c", f"{imports}from torch.distributed.run import main; main()"]
 
