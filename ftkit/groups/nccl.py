@@ -199,6 +199,7 @@ class ProcessGroupNCCL(ProcessGroup):
                 first = communicator.launch(lambda _: backend.allreduce(zero, dist.AllreduceOptions()))
                 session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
                 attempt.check()
+                attempt.sever_leftovers()  # A later abort could overlap the next initialization (H8).
         except BaseException as error:
             communicator.begin_abort()
             if "invalid usage" in str(error):

@@ -193,6 +193,11 @@ class Attempt:
             )
         self.phase = f"all {self.size} ranks joined at {link.address}, but one failed while connecting"
 
+    def sever_leftovers(self) -> None:
+        """Start to abort the process groups that this attempt replaces, without waiting to free them."""
+        for session in self._leftovers:
+            session.sever()
+
     def _run(self) -> None:
         try:
             session = self._build(self)
