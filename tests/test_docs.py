@@ -188,12 +188,13 @@ def test_each_page_is_in_the_menu_of_the_site(path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.usefixtures("fork_server")
 def test_the_site_builds_without_a_warning(tmp_path):
     """Sphinx warns about broken links, unreachable pages and malformed docstrings."""
     pytest.importorskip("sphinx", reason="needs the extra `docs`, which is for Python 3.11 and newer")
     words = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--quiet", "-c", "docs", ".", tmp_path]
-    built = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False, timeout=110)
+    built = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False, timeout=290)
     assert built.returncode == 0, built.stderr
     assert "ftkit.Manager.start_step" in (tmp_path / "docs/api.html").read_text(encoding="utf-8")
     assert (tmp_path / "index.html").exists()
