@@ -54,7 +54,12 @@ class Group:
             new = file.read()
         new = new[: new.rfind(b"\n") + 1]
         self._read += len(new)
-        self._rows += [json.loads(line) for line in new.splitlines()]
+        for line in new.decode().splitlines():
+            # `print` writes the newline separately, so the rows of two threads can share a line.
+            start = 0
+            while start < len(line):
+                row, start = json.JSONDecoder().raw_decode(line, start)
+                self._rows.append(row)
         return self._rows
 
     def steps(self, since: float = 0.0) -> list[dict]:
