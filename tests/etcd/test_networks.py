@@ -180,9 +180,10 @@ def grpc_proxy(url, folder):
 
 
 def test_a_lease_is_renewed_through_a_grpc_proxy(etcd_url, tmp_path):
+    """Each lease is renewed once, because the proxy may delay a renewal that directly follows another."""
     with grpc_proxy(etcd_url, tmp_path) as url, Etcd(EtcdSettings(endpoints=(url,))) as etcd:
+        assert [etcd.keep_alive(etcd.grant(60)) for _ in range(3)] == [60] * 3
         lease = etcd.grant(60)
-        assert [etcd.keep_alive(lease) for _ in range(3)] == [60] * 3
         etcd.revoke(lease)
         assert etcd.keep_alive(lease) == 0
 
