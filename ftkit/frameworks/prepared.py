@@ -19,7 +19,6 @@ from torch import nn
 from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.algorithms.optimizer_state import ScheduleBefore
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, Overtaken
 from ftkit.frameworks.batches import Batches, planned_world_size, real_loader
@@ -28,6 +27,7 @@ from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.sharding import unsharded
 from ftkit.frameworks.streamed import iterate_whole
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.optimizer_state import ScheduleBefore
 
 logger = logging.getLogger(__name__)
 
