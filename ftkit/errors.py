@@ -135,7 +135,7 @@ class StateDiffers(FtkitError):
         """Name the tensors that differ, if they are known, and the likely causes."""
         differing = f"Tensors that differ: {tensors}. " if tensors else ""
         super().__init__(
-            f"{replica_id} held another state than the others twice in a row, although it healed in between. "
+            f"{replica_id} diverged from its peers twice in a row, although it healed in between. "
             f"{differing}"
             "Possible causes on this replica: faulty memory; a different processor type; different versions "
             "of torch or its libraries; using torch's GradScaler instead of ftkit's; a learning rate "

@@ -399,7 +399,7 @@ class Manager(DeprecatedManagerNames):
     def _refuse_after_join(self, name: str) -> None:
         if self._engine.joined:
             raise ConfigError(
-                f"{name!r} comes too late to be healed: this replica has already joined the job. Create "
+                f"{name!r} is registered too late: this replica has already joined the job. Create "
                 "loaders and schedulers and register all shared state before the first step, and before "
                 "any call to join() or average_metrics()"
             )

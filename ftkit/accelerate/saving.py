@@ -106,7 +106,7 @@ class Checkpoints:
     def _resume(self, read: Callable[[str], object], folders: list[Path]) -> None:
         for folder in folders:
             if not _is_committed(folder):
-                logger.warning("skipping the checkpoint %s, which was not written to the end", folder)
+                logger.warning("skipping the checkpoint %s, which is incomplete", folder)
                 continue
             try:
                 read(str(folder))

@@ -376,7 +376,7 @@ class Optimizer(torch.optim.Optimizer):
         if not isinstance(error, Exception):
             raise error
         raise FtkitError(
-            "the committed update failed half way on this replica "
+            "the committed update failed halfway on this replica "
             f"({type(error).__name__}: {error}); the replica heals from its peers at the next step"
         ) from error
 

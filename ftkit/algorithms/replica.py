@@ -260,8 +260,9 @@ class Replica:
             passes.begin_backward(accumulates=self._held_back or not self.syncs_gradients)
             if not self._by_wrapper or passes.by_hand or passes.more_follow:
                 return
-            if not accumulates_all_gradients():  # the script may assign what `autograd.grad` returns
-                self._owes_in = self._expects_in = passes.step  # or compute its loss from that
+            if not accumulates_all_gradients():
+                # The script may assign the result of `autograd.grad` to `.grad`, or compute its loss from it.
+                self._owes_in = self._expects_in = passes.step
             elif self._pass is None or self._pass.number != number:
                 self._begin(number)
 

@@ -291,7 +291,7 @@ class CheckpointStore:
             with suppress(StorageError):
                 if problem and checkpoint.error is None:
                     self._storage.write(f"{checkpoint.name}/{DAMAGED}", [f"{problem}\n".encode()])
-                elif not failed and checkpoint.was_damaged:  # Somebody has repaired it.
+                elif not failed and checkpoint.was_damaged:  # The checkpoint has been repaired.
                     self._storage.delete(f"{checkpoint.name}/{DAMAGED}")
             if not failed:
                 return checkpoint, result

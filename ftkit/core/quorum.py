@@ -348,7 +348,7 @@ def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -
     full = policy.max_replicas and len(chosen) >= policy.max_replicas
     if now >= until or full:
         return None
-    more = f"; {_names(late)} may still ask" if late else ""
+    more = f"; {_names(late)} may still ask to join" if late else ""
     return Wait(reason=f"gathering replica groups for {policy.gather_window:g} s{more}", until=until)
 
 

@@ -305,12 +305,12 @@ class Rank:
             self.leave("another rank of the group leaves", now)
         if self.phase is Phase.COMPUTING and not self.resumes:
             if over and lost:
-                self.fail("another rank of the group cannot go on")
+                self.fail("another rank of the group cannot continue")
             elif over:
                 if now - self._salvaged_at >= self._patience_s:  # the peers may be waiting for this member
                     self._failures = 0
                 self._salvaged_at = now
-                self.leave_quorum("another rank of the group cannot go on")
+                self.leave_quorum("another rank of the group cannot continue")
                 self.resumes = True
             return
         self.version = Version(-quorum_id, -step)  # a group has the version of its slowest rank
@@ -319,7 +319,7 @@ class Rank:
         if newest != -oldest:
             self._void = newest  # one rank has accepted an offer that another has not received yet
         if over or newest != -oldest:
-            self.leave_quorum("another rank of the group cannot go on")
+            self.leave_quorum("another rank of the group cannot continue")
             self._left = left  # ranks must accept the same offers, even if only some had connected
         elif self.phase is Phase.COMPUTING:  # the rendezvous is over, and all know whether the step continues
             self.resumes = False

@@ -237,8 +237,8 @@ class Prepared:
             self._finished = 0
         elif self._epoch < number:
             logger.warning(
-                "the script has finished before, after it left this loop early. To train on from that "
-                "checkpoint, pass a number above %d to epochs()",
+                "an earlier run of the script left this loop early and then finished. To continue training "
+                "from its checkpoint, pass a number above %d to epochs()",
                 self._finished,
             )
         while self._epoch < number and not self._finished:

@@ -200,7 +200,8 @@ class StreamedSource:
         """Adopt the random states of a peer or of a checkpoint."""
         if self.is_shared and "starts" in state:
             starts = {int(number): decode(start) for number, start in state["starts"].items()}
-            if self.state_dict()["starts"] != state["starts"] or not starts:  # else an open epoch advances it
+            # If the starts are equal, an epoch that is still being read advances the random state itself.
+            if self.state_dict()["starts"] != state["starts"] or not starts:
                 self._restore(decode(state["now"]))
             self._starts = starts
 

@@ -228,7 +228,7 @@ class CoreDriver:
             self.writer.note(event)
             self._on_handled(event)
 
-    # -- periodic checks - --------------------------------------------------------------------------
+    # -- periodic checks ---------------------------------------------------------------------------
 
     def look(self) -> None:
         """Check whether the cached etcd keys may be out of date. Call this method twice a second.

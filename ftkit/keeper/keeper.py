@@ -334,7 +334,7 @@ class Keeper:
             file = self._progress_file if shared else ""
             tell(peer, msg.Welcome(job_token=self._admitted.token, progress_file=file))
 
-    # -- messages from ranks-----------------------------------------------------------------------
+    # -- messages from ranks -----------------------------------------------------------------------
 
     def _on_message(self, peer: Peer, message: msg.ToKeeper) -> None:
         rank = self._rank_of(peer)
@@ -589,7 +589,7 @@ class Keeper:
         if rank is not None and self._group.size > 1:
             how = f"rank {rank}: {how}"
         logger.warning("%s is dead: %s", self._name, how)
-        message = f"the replica group {self._name} is over: {how}"
+        message = f"the replica group {self._name} has stopped: {how}"
         self._tell_all(msg.Refused(error=GroupOver.__name__, message=message))
         progress = self._read_progress(rank or 0)
         self._end(ev.Died(how=how, version=FRESH if progress is None else progress.version))
@@ -626,7 +626,7 @@ class Keeper:
         self._is_ending = True
         self._loop.stop()
 
-    # -- errors --------- ---------------------------------------------------------------------------
+    # -- errors ------------------------------------------------------------------------------------
 
     def _read_progress(self, rank: int) -> RankProgress | None:
         try:

@@ -199,7 +199,7 @@ class History:
         """
         return [line for life in self.lives for line in life.commits]
 
-    # -- lineage ---- -----------------------------------------------------------------------------------
+    # -- lineage -----------------------------------------------------------------------------------
 
     def lineage(self) -> list[Line]:
         """Return one journal line for each committed step that contributed to the final model.

@@ -447,7 +447,7 @@ class DiLoCo:
         for group, values in zip(self._groups(), saved["groups"], strict=True):
             group.update(values)
 
-    # -- methods for user scripts - -----------------------------------------------------------------------
+    # -- methods for user scripts ------------------------------------------------------------------
 
     def sync(self) -> None:
         """Average every fragment now. All replicas must call this, between two inner steps."""

@@ -382,7 +382,7 @@ class Quorums:
             self.rank.leave(mailbox.leave, time.monotonic())
             self._leave_job()
         mailbox.check()
-        raise StepFailed(f"a rank of this group has ended: {error}") from error
+        raise StepFailed(f"a rank of this group has stopped: {error}") from error
 
     # -- the phases --------------------------------------------------------------------------------------
 
@@ -522,7 +522,7 @@ class Quorums:
             if plan.drifted:
                 names, others = ", ".join(plan.drifted), ", ".join(plan.sources)
                 tensors = self.healer.differing() or "unknown"
-                text = "%s held another state than %s at version %s; tensors that differ: %s"
+                text = "%s diverged from %s at version %s; tensors that differ: %s"
                 logger.warning(text, names, others, plan.version, tensors)
                 self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
             if own in plan.drifted:

@@ -390,7 +390,7 @@ def _has_key(state: object, keys: set[str]) -> bool:
 
 def _misfit(name: str, error: Exception) -> JobMismatch:
     return JobMismatch(
-        f"the state that the others hold does not fit here ({type(error).__name__} in the part {name!r}: "
+        f"the received state does not fit this replica ({type(error).__name__} in the part {name!r}: "
         f"{error}). All replicas must run the same script with the same arguments. ftkit restores the "
         "structure of the models and optimizers that it has wrapped or was given as `state`. If the script "
         "changes the structure of another object, `load_state_dict` must repeat that change before it loads "

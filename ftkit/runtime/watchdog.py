@@ -138,7 +138,7 @@ class Watchdog:
         since = max(since, min(self._step.waits(), default=math.inf))
         if time.monotonic() - since < self._suspect_grace:
             return None
-        return f"the lease of {', '.join(suspects)} ran out and the collective makes no progress"
+        return f"the lease of {', '.join(suspects)} has expired and the collective makes no progress"
 
     def _out_of_step(self) -> str | None:
         """Return a reason to abort if one replica waits for a vote while another waits for gradients.

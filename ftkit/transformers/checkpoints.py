@@ -30,7 +30,7 @@ def folder_of(args: Any, step: int) -> Path:
 
 
 def is_finished(folder: Path) -> bool:
-    """Return whether a checkpoint was written to the end."""
+    """Return whether a checkpoint was written completely."""
     return (folder / TRAINER_STATE_NAME).exists() and not (folder / _UNFINISHED).exists()
 
 
@@ -108,7 +108,7 @@ def candidates(given: Any, output_dir: str) -> list[Path]:
     for folder in folders:
         usable = [path for path in (folder, _backup_of(folder)) if is_finished(path)]
         if not usable:
-            logger.warning("skipping the checkpoint %s, which was not written to the end", folder)
+            logger.warning("skipping the checkpoint %s, which is incomplete", folder)
         found += usable[:1]
     if not found:
         logger.warning("there is no checkpoint to resume: this replica starts at step 0 or heals from a peer")

@@ -59,7 +59,7 @@ class Limits:
         if has_same_arguments and state.max_steps != self._totals[0]:
             logger.warning(
                 "the checkpoint was planned for %d replicas and %d steps, but an epoch of %d replicas has "
-                "another length, so training now ends at step %d. To keep the schedule, set "
+                "a different length, so training now ends at step %d. To keep the schedule, set "
                 "expected_replicas=%d",
                 *(saved["replicas"], state.max_steps, replicas, self._totals[0], saved["replicas"]),
             )

@@ -166,7 +166,7 @@ def test_an_update_that_fails_half_way_is_reported_so_that_the_member_heals() ->
     optimizer.register_step_post_hook(lambda *_: 1 / 0)
     optimizer.zero_grad()
     backward(module)
-    with pytest.raises(FtkitError, match="half way") as caught:
+    with pytest.raises(FtkitError, match="halfway") as caught:
         optimizer.step()
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
     assert [type(e) for e in manager.finished_with] == [ZeroDivisionError]

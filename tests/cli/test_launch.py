@@ -681,5 +681,5 @@ print("trained")
     assert run.wait(60) == 2
     trained = sorted(line for line in run.out if "trained" in line)
     assert trained == ["[trainer-0] trained", "[trainer-2] trained"]
-    assert run.text.count("StateDiffers: trainer-1 held another state than the others twice in a row") == 1
+    assert run.text.count("StateDiffers: trainer-1 diverged from its peers twice in a row") == 1
     assert "an error that a restart cannot fix" in run.text

@@ -159,5 +159,5 @@ def test_the_error_for_a_late_loader_names_the_call_that_joined_the_job() -> Non
     """From the author's point of view, the script has not taken a step yet."""
     with ftkit.Manager(alone=True, min_replicas=1, handle_sigterm=False) as manager:
         manager.average_metrics({"speed": 1.0})
-        with pytest.raises(FtkitError, match="'data' comes too late to be healed"):
+        with pytest.raises(FtkitError, match="'data' is registered too late"):
             ftkit.DataLoader(manager, SAMPLES, 8)

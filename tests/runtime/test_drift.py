@@ -49,7 +49,7 @@ def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
         assert [event["step"] for event in g.events("drifted")] == [40, 80]
         for event in g.events("drifted"):
             assert event["detail"] == {"members": ["trainer-1"], "kept": ["trainer-0", "trainer-2"]}
-        assert "trainer-1 held another state than trainer-0, trainer-2" in g.stderr()
+        assert "trainer-1 diverged from trainer-0, trainer-2" in g.stderr()
         assert len([row for row in g.steps() if not row["ok"]]) == 2
     note = "its state diverged at step 80 (2 times so far), and was healed"
     c.wait(

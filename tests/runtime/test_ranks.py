@@ -71,7 +71,7 @@ def test_no_rank_begins_a_step_that_its_sibling_does_not_begin(cluster: MakeClus
     since = b[0].signal(signal.SIGKILL)
     c.wait(lambda: all(len(g.commits(since, 1)) >= 2 for g in a), "the other group to go on", a)
     assert b[1].process.wait(20) == 1
-    assert "trainer-1 is over: rank 0: SIGKILL" in b[1].stderr()
+    assert "trainer-1 has stopped: rank 0: SIGKILL" in b[1].stderr()
     assert "Traceback" not in b[1].stderr(), "no line of the script is to blame"
 
 
@@ -135,5 +135,5 @@ def test_the_collective_error_caused_by_a_dead_rank_is_not_printed(
     c.train_with(LOSES_ITS_SIBLING)
     _, left = start_group(c, "trainer-0")
     assert left.process.wait(30) == 1
-    assert "trainer-0 is over: rank 0: SIGKILL" in left.stderr()
+    assert "trainer-0 has stopped: rank 0: SIGKILL" in left.stderr()
     assert "Traceback" not in left.stderr()

@@ -146,7 +146,7 @@ class Saboteur:
         if order is not None and order.act == "corrupt":
             flip(optimizer.param_groups[0]["params"][0], order.chance)
 
-    # -- fault injection --- --------------------------------------------------------------------------
+    # -- fault injection ---------------------------------------------------------------------------
 
     def enter(self, phase: str) -> Order | None:
         """Inject the fault, if any, that was requested for the phase that the step has just reached.

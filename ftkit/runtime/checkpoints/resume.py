@@ -32,7 +32,7 @@ LOOK_S = 5.0
 A running job lists them to find out whether one is newer than the state in memory.
 """
 _ADVICE = (
-    ". A loop that you write must end by manager.current_step() or ftkit.DataLoader, not by its own counter"
+    ". End your training loop based on manager.current_step() or ftkit.DataLoader, not on a local counter"
 )
 
 

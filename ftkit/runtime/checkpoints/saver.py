@@ -194,7 +194,7 @@ class Saver:
         if now > self._overdue_at and attempt is not None:
             self._overdue_at = math.inf
             if self.is_busy and not attempt.write_s:
-                why = f"writing to {self._directory.store.url} has not ended within heal_timeout"
+                why = f"writing to {self._directory.store.url} did not finish within heal_timeout"
                 self._fail(attempt.assignment.version, StorageError(why))
 
     def stop(self, *, has_failed: bool = False) -> None:
