@@ -82,7 +82,7 @@ def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
     return gone_on and seen.seat(replica_id) is None
 
 
-def has_begun_anew(seen: Seen, last: Quorum | None) -> bool:
+def has_job_restarted(seen: Seen, last: Quorum | None) -> bool:
     """Return whether other replicas have restarted the job after etcd lost its data.
 
     `last` is the last quorum that this replica knows. A quorum of the restarted job may have the same id.

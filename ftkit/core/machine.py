@@ -16,7 +16,15 @@ import math
 import msgspec
 
 from ftkit.core import events as ev
-from ftkit.core.judge import end_of, has_begun_anew, has_finished, is_left_out, is_over, objection, suspects
+from ftkit.core.judge import (
+    end_of,
+    has_finished,
+    has_job_restarted,
+    is_left_out,
+    is_over,
+    objection,
+    suspects,
+)
 from ftkit.core.model import (
     BROKEN,
     FRESH,
@@ -153,12 +161,12 @@ class Member:
             self.frozen, self._frozen_how = event.on, f"{self.replica_id} {event.how}"
             if event.on:
                 self._end_quorum(self._frozen_how)
-            self._hold_anew()
+            self._mark_keys_outdated()
         elif isinstance(event, ev.Held):
             if event.member:
                 self._held = (True, event.ticket)
             else:
-                self._hold_anew(lost=True)
+                self._mark_keys_outdated(lost=True)
         elif isinstance(event, ev.Vanished):
             self.gone = True
         elif isinstance(event, ev.ProposalFailed):
@@ -198,7 +206,7 @@ class Member:
         own = self.seen.members.get(self.replica_id)
         deleted = isinstance(event, ev.Listed) or (event.name == self.replica_id and event.value is None)
         if deleted and (own is None or own.incarnation != self.incarnation):
-            self._hold_anew(lost=True)
+            self._mark_keys_outdated(lost=True)
 
     def _run(self, quorum: Quorum) -> None:
         """Record that the ranks are in this quorum, or are about to enter it."""
@@ -259,7 +267,7 @@ class Member:
             stood_still=self._yields > 0,
             trains_since=want.trains_since,
         )
-        self._hold_anew()
+        self._mark_keys_outdated()
 
     def _end_quorum(self, why: str, *, waited: bool = False) -> None:
         """Abort the current quorum for all of its members, along with any successor prepared for it.
@@ -430,7 +438,7 @@ class Member:
             self._renew_ticket()
         return False
 
-    def _hold_anew(self, *, lost: bool = False) -> None:
+    def _mark_keys_outdated(self, *, lost: bool = False) -> None:
         """Mark this member's etcd keys as outdated, so that they are written again.
 
         `lost` means that the member key no longer exists in etcd.
@@ -447,7 +455,7 @@ class Member:
         """
         if 0 < self._yields < math.inf:
             self._sleep_until(self._yields)
-        self._is_past = self._is_past or has_begun_anew(self.seen, self.last_quorum)
+        self._is_past = self._is_past or has_job_restarted(self.seen, self.last_quorum)
         if not self._is_past:
             return
         running, want = self.running, self.want

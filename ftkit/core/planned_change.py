@@ -69,12 +69,12 @@ def follow(
     if current.after == running.id and stands:
         return Wait(reason=f"quorum {current.id} is about to be entered")
 
-    newcomers, until = _newcomers(view, asking, staying, policy, now, begun)
-    saved = max((s.version.step for s in newcomers if s.version.epoch == running.id), default=-1)
+    joiners, until = _admitted_joiners(view, asking, staying, policy, now, begun)
+    saved = max((s.version.step for s in joiners if s.version.epoch == running.id), default=-1)
     if saved >= version.step:  # a joiner has a checkpoint of this quorum, which has trained on since
         staying = [s._replace(version=Version(running.id, saved + 1)) for s in staying]
-    room = policy.max_replicas - len(staying) if policy.max_replicas else len(kept) + len(newcomers)
-    seats = tuple(sorted([*staying, *[*kept, *newcomers][: max(room, 0)]]))
+    room = policy.max_replicas - len(staying) if policy.max_replicas else len(kept) + len(joiners)
+    seats = tuple(sorted([*staying, *[*kept, *joiners][: max(room, 0)]]))
     if not staying or len(seats) < policy.min_replicas:
         return Wait(reason=f"too few members of quorum {running.id} would remain", until=until)
     if until is not None or (current.id == running.id and len(staying) == len(seats) == len(running.seats)):
@@ -98,7 +98,7 @@ def _leaves(view: View, seat: Seat) -> bool:
     return ticket is not None and ticket.leaving and ticket.incarnation == seat.incarnation
 
 
-def _newcomers(
+def _admitted_joiners(
     view: View, asking: dict[str, Ticket], staying: list[Seat], policy: Policy, now: float, begun: float
 ) -> tuple[list[Seat], float | None]:
     """Choose the waiting replicas that may join the running job now.

@@ -214,12 +214,12 @@ def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy:
     """
     # A member that refuses joiners has a step to salvage, which is impossible if too few members remain.
     shrink = len(old) >= policy.min_replicas and any(candidates[r].shrink_only for r in old)
-    newcomers = [] if shrink else sorted(set(candidates) - set(old))
+    joiners = [] if shrink else sorted(set(candidates) - set(old))
     if view.quorum is not None and view.quorum.restored and len(old) >= policy.min_replicas:
         # I8: in a wiped etcd, an unrelated job may have reached the same version as this job.
         ours = {candidates[r].version for r in old if candidates[r].version.step > 0}
-        newcomers = [r for r in newcomers if candidates[r].version not in ours]
-    order = [*old, *newcomers]
+        joiners = [r for r in joiners if candidates[r].version not in ours]
+    order = [*old, *joiners]
     limit = policy.max_replicas or len(order)
     best = max((candidates[r].version for r in order), default=FRESH)
     if limit < len(order) and all(candidates[r].version < best for r in order[:limit]):

@@ -231,7 +231,7 @@ class Rank:
     def offer(self, quorum: Quorum) -> bool:
         """Accept a newly formed quorum and return True. Return False if the quorum is already outdated."""
         if self.quorum is None:
-            if 0 < quorum.after <= self._left and not self._must_begin_anew(quorum):
+            if 0 < quorum.after <= self._left and not self._is_state_obsolete(quorum):
                 return False  # it was planned to follow a quorum that has since failed
             if quorum.id <= self._void:
                 return False  # another rank has left it
@@ -254,12 +254,12 @@ class Rank:
 
     def _enter(self, quorum: Quorum) -> None:
         self.quorum, self.phase = quorum, Phase.MEETING
-        if self._must_begin_anew(quorum):
+        if self._is_state_obsolete(quorum):
             self.version, self._left = BROKEN, 0
         self.error, self.error_is_own = self._over.get(quorum.id, ""), False
         self.left_out = self.joins = self.has_waited = False
 
-    def _must_begin_anew(self, quorum: Quorum) -> bool:
+    def _is_state_obsolete(self, quorum: Quorum) -> bool:
         """Return whether the peers have restarted the job, which makes this rank's state obsolete.
 
         See invariant I9.

@@ -100,8 +100,8 @@ class Victim:
                 opened[pid] = open_pidfd(pid)
         # Look the pids up again now that the pidfds are open, because a pid may have been reused in between.
         struck = {pid: opened.pop(pid) for pid in self._pids(whom, chance) if pid in opened}
-        for stranger in opened.values():
-            os.close(stranger)
+        for unused in opened.values():
+            os.close(unused)
         self._signal(number, struck)
         return (lambda: self._signal(signal.SIGCONT, struck)) if number == signal.SIGSTOP else None
 
