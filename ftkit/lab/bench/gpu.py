@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ftkit.config import child_environment
+from ftkit.dashboard.text import count
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.bench import gpu_faults
 from ftkit.lab.bench.figures import Progress, Row, median, write_flags
@@ -115,7 +116,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     if gpus and "EMULATED_NETWORK" in child_environment():
         notes.append("the GPUs and NCCL are emulated")
     if gpus and gpus < groups * max(RANKS[name] for name in models):
-        notes.append(f"ranks share {gpus} GPUs: this shows whether ftkit works, but the times mean little")
+        shared = count(gpus, "GPU")
+        notes.append(f"ranks share {shared}: this shows whether ftkit works, but the times mean little")
     if gpus and "network" in faults:
         notes.append(NO_HARDWARE_ERROR)
     return {**result, "rows": rows, "faults": fault_rows, "note": "; ".join(notes)}
