@@ -140,14 +140,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     transfer = which.add_parser("transfer", help="state transfer speed, and its cost for sender and receiver")
     usual = [256, 1024, 4096]
     transfer.add_argument(
-        "--sizes", type=sizes, default=usual, metavar="MIB,...", help="default 256,1024,4096"
+        "--sizes",
+        type=sizes,
+        default=usual,
+        metavar="MIB,...",
+        help="state sizes in MiB (default 256,1024,4096)",
     )
     _numbers(transfer, reps=(3, "repetitions, each of which runs every method"))
 
     saving = which.add_parser(
         "checkpoint", help="the cost of checkpoints, and resumes after killing all groups"
     )
-    saving.add_argument("--sizes", type=sizes, default=[1024], metavar="MIB,...", help="default 1024")
+    saving.add_argument(
+        "--sizes", type=sizes, default=[1024], metavar="MIB,...", help="state sizes in MiB (default 1024)"
+    )
     saving.add_argument(
         "--dir", metavar="DIR", help="a folder on the disk to test (default: the temporary one)"
     )
@@ -161,7 +167,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
     gpu = which.add_parser("gpu", help="DDP and HSDP over NCCL: steps, faults and heals")
-    gpu.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: the same over gloo")
+    gpu.add_argument(
+        "--device",
+        choices=("cuda", "cpu"),
+        default="cuda",
+        help="cuda uses NCCL, and cpu uses gloo (default: cuda)",
+    )
     gpu.add_argument("--model", choices=("ddp", "hsdp"), help="run only this model (default: both)")
     parameters = "size of the model's parameters in MiB (default 1024, on CPUs 4)"
     gpu.add_argument("--state-mib", type=int, metavar="N", help=parameters)

@@ -1,6 +1,7 @@
-"""Remove a stuck or misbehaving replica group from the job immediately.
+"""Remove a stuck or misbehaving replica group from the job, and kill it if it does not leave in time.
 
-The group's current step is lost. To remove a healthy group, use `ftkit drain`.
+A responsive group leaves at its next step boundary, as with `ftkit drain`. A group that has not left after
+`lease_ttl` seconds is killed, and its current step is lost.
 """
 
 from ftkit.cli.control import add_arguments, run

@@ -44,7 +44,7 @@ COMMANDS = {
     "watch": "follow quorums, arrivals, departures and aborts as they happen",
     "dashboard": "a live view of the job in the browser or the terminal",
     "drain": "ask a replica group to leave at its next step boundary",
-    "evict": "remove a replica group from the job immediately",
+    "evict": "remove a replica group, and kill it if it does not leave in time",
     "stack": "print the Python stacks of a replica group, even a hung one",
     "delete": "delete the etcd keys of a job that is not running",
     "verify": "check from the logs of all trainers that nothing was lost",

@@ -364,7 +364,7 @@ class Leave(msgspec.Struct, frozen=True, tag="leave"):
     `what` gives the reason:
 
     * `drain`: an operator asked the ranks to leave after the current step.
-    * `evict`: an operator asked the ranks to leave immediately.
+    * `evict`: like `drain`, but the keeper kills the ranks if they have not left after `lease_ttl`.
     * `finished`: the other members have finished training.
     """
 
