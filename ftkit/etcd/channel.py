@@ -156,6 +156,14 @@ def _is_unusable(error: grpc.RpcError) -> bool:
     return error.code() is grpc.StatusCode.UNAVAILABLE or LEARNER in (error.details() or "")
 
 
+def _has_timed_out(error: grpc.RpcError) -> bool:
+    """Return whether an attempt to connect got no response.
+
+    gRPC's handshake and the first request have the same time limit, so either of them can expire first.
+    """
+    return error.code() is grpc.StatusCode.DEADLINE_EXCEEDED or "timed out" in (error.details() or "")
+
+
 class _Client(etcd3.Etcd3Client):  # type: ignore[name-defined,misc]
     """The client of etcd3, except that it reads certificate files with `read_pem`."""
 
@@ -367,7 +375,8 @@ class Channel:
 
         An authentication error is preferred, because the user has to fix it.
         """
-        errors = [translate(error, self.where) for error in raw]
+        silent = Unsent(f"no etcd server at {self.where} can be reached (the connection attempt timed out)")
+        errors = [silent if _has_timed_out(error) else translate(error, self.where) for error in raw]
         hint = f"; {_NONE_AT_ALL}" if self.where == USUAL_PLACE and not self.heard else ""
         return next((e for e in errors if isinstance(e, EtcdAuthError)), Unsent(f"{errors[0]}{hint}"))
 

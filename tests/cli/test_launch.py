@@ -336,14 +336,12 @@ def test_sigterm_during_imports_is_not_a_failure(start: Start, script: Path) -> 
     assert "ended well" not in run.text
 
 
-@pytest.mark.timeout(200)
 def test_launch_reports_an_etcd_outage_and_its_end(start: Start, script: Path, own_etcd: EtcdServer) -> None:
     """The groups would report the problem only after importing torch and building their model."""
     write(script, "time.sleep(300)")
     own_etcd.freeze()
     run = start("launch", "--groups", 2, "--etcd", own_etcd.url, "--", script)
-    # The report about a suspended server usually takes seconds, but has taken over half a minute.
-    run.says(f"waiting for etcd: no etcd server at {own_etcd.url} can be reached", within_s=100)
+    run.says(f"waiting for etcd: no etcd server at {own_etcd.url} can be reached")
     own_etcd.thaw()
     run.says("etcd answers now")
     run.says("trainer-0, trainer-1: waiting for the script to join job default")

@@ -167,6 +167,21 @@ def test_a_silent_server_does_not_hold_up_a_new_connection(etcd_url):
             assert silent.num_connections == 1
 
 
+def test_a_suspended_server_always_gives_the_same_error(own_etcd):
+    """Two time limits of gRPC expire at the same moment, and either of them can be the first."""
+
+    def ask(_):
+        with Etcd(EtcdSettings(endpoints=(own_etcd.url,), timeout_s=0.5)) as etcd:
+            with pytest.raises(EtcdUnavailable) as raised:
+                etcd.get("/x")
+            return str(raised.value)
+
+    own_etcd.freeze()
+    with ThreadPoolExecutor(10) as pool:
+        errors = set(pool.map(ask, range(10)))
+    assert errors == {f"no etcd server at {own_etcd.url} can be reached (the connection attempt timed out)"}
+
+
 @contextlib.contextmanager
 def grpc_proxy(url, folder):
     (port,) = free_ports(1)
