@@ -195,12 +195,12 @@ def grpc_proxy(url, folder):
 
 
 def test_a_lease_is_renewed_through_a_grpc_proxy(etcd_url, tmp_path):
-    """Each lease is renewed once, because the proxy may delay a renewal that directly follows another."""
+    """If a renewal directly follows another, the proxy may hold it back for a third of the lease's TTL."""
     with grpc_proxy(etcd_url, tmp_path) as url, Etcd(EtcdSettings(endpoints=(url,))) as etcd:
-        assert [etcd.keep_alive(etcd.grant(60)) for _ in range(3)] == [60] * 3
-        lease = etcd.grant(60)
+        lease = etcd.grant(30)
+        assert [etcd.keep_alive(lease, timeout_s=30) for _ in range(3)] == [30] * 3
         etcd.revoke(lease)
-        assert etcd.keep_alive(lease) == 0
+        assert etcd.keep_alive(lease, timeout_s=30) == 0
 
 
 @pytest.mark.extended
