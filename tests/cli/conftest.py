@@ -62,11 +62,10 @@ class Running:
 
     def says(self, text: str, within_s: float = DEADLINE_S) -> None:
         """Wait for a line that contains the text."""
-        eventually(
-            lambda: any(text in line for line in [*self.out, *self.err]),
-            f"{text!r} in {self.out + self.err}",
-            within_s,
-        )
+        try:
+            eventually(lambda: any(text in line for line in [*self.out, *self.err]), repr(text), within_s)
+        except AssertionError as error:
+            raise AssertionError(f"{error} in this output:\n{self.text}") from None
 
     def wait(self, within_s: float = DEADLINE_S) -> int:
         """Wait for the process to exit and return its exit code."""
