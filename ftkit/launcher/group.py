@@ -178,7 +178,8 @@ class GroupMachine:
         delay_s = restart_delay(spec, restarts, self._uniform())
         self.phase, self.due = Phase.WAITING, now + delay_s
         limit = "" if most < 0 else f" of {most}"
-        text = f"{self.name}: {ended}; restart {restarts}{limit} in {delay_s:.1f} s"
+        digits = 2 if delay_s < 0.05 else 1
+        text = f"{self.name}: {ended}; restart {restarts}{limit} in {delay_s:.{digits}f} s"
         if restarts > 1 and len(self.places) > spec.least_ranks and self._failure is not None:
             lost = self.places.pop(self._failure[0])
             text += f" without rank {lost}, with {len(self.places)} left"
