@@ -34,8 +34,9 @@ class Process:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FTKIT_")}
         env = inherited | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"} | env
         log = self._path.with_suffix(".log")
-        # The scripts for plain loops share one fork server.
-        loaded = "tests.parity.loop" if situation.module.startswith("torch_") else module
+        # Each fork server takes seconds to start, so situations with the same imports share one.
+        shared = module.replace("with_trainer_state", "with_hugging_face")
+        loaded = "tests.parity.loop" if situation.module.startswith("torch_") else shared
         self.child = warm.start(words, env, log, log, (loaded,))
 
     def read(self, suffix: str) -> str:

@@ -29,6 +29,14 @@ import os, signal, sys
 print([os.getpid(), os.getppid(), int("torch" in sys.modules)])
 signal.pause()
 """
+KEEPERS = """
+import os, subprocess, sys
+for _ in range(2):
+    keeper = subprocess.Popen([sys.executable, "-m", "ftkit.keeper"], stdin=subprocess.PIPE)
+    has_torch = "libtorch" in open(f"/proc/{keeper.pid}/maps").read()
+    keeper.stdin.close()
+    print(has_torch, os.waitpid(keeper.pid, 0)[1])
+"""
 
 
 @pytest.mark.parametrize("words", [["report.py"], ["-m", "report"], ["-c", REPORT]], ids=["file", "-m", "-c"])
@@ -68,3 +76,9 @@ def test_the_trainers_of_a_forked_launcher_are_forked_and_are_its_children(
         os.kill(pid, signal.SIGKILL)
     assert (parent, has_torch) == (launcher.pid, 1)
     assert launcher.returncode == 128 + signal.SIGKILL
+
+
+def test_only_the_first_keeper_of_a_trainer_is_forked_and_both_are_its_children(tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    assert warm.start(["-c", KEEPERS], dict(os.environ), out, out, ()).wait(60) == 0, out.read_text()
+    assert out.read_text().splitlines() == ["True 0", "False 0"]

@@ -3,11 +3,12 @@
 Importing torch takes one core about 3 s, and a fork takes 0.1 s. Inside `forking()`, a command such as
 `subprocess.Popen([sys.executable, "train.py"])` is forked from a server that has imported torch. The result
 is an ordinary child of the caller: pipes, signals, exit codes and /proc behave as they do after `exec`. A
-launcher that is started in this way forks its trainers too.
+launcher that is started in this way forks its trainers too. A trainer from `start` forks its first keeper.
 
-Three things differ from a cold start, so tests of them must not use the server. Whatever torch reads from the
+Four things differ from a cold start, so tests of them must not use the server. Whatever torch reads from the
 environment during its import is the same in all processes. Processes from one server share a hash seed. The
-global objects of the imported modules are not destroyed at exit.
+global objects of the imported modules are not destroyed at exit. Trainers and their keepers have each other's
+modules imported.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-TORCH = ("numpy", "torch._dynamo", "ftkit.manager")  # optimizers import torch._dynamo
 KEEPER = ("ftkit.keeper.keeper", "ftkit.etcd.embedded", "ftkit.etcd.settings")
+TORCH = ("numpy", "torch._dynamo", "ftkit.manager", *KEEPER)  # optimizers import torch._dynamo
 LAUNCHERS = ("ftkit.cli.main", "torch.distributed.run", "chaos.py", "lives.py")
 """Programs that start trainers. Each of these gets a server of its own."""
 
@@ -90,6 +91,25 @@ class Server:
                 _prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
+class Spare:
+    """A child that a trainer forks before it runs its script, and that becomes its first keeper."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._parent = os.getpid()
+
+    def takes(self, command: list[str]) -> bool:
+        """Return whether the command starts a keeper, and this child is still available."""
+        is_available = self._parent == os.getpid() and self._connection.fileno() != -1
+        return is_available and command[-1] == "ftkit.keeper"
+
+    def fork(self, request: dict, streams: list[int]) -> int:
+        """Hand the request to the child, and return its pid."""
+        with self._connection:
+            socket.send_fds(self._connection, [json.dumps(request).encode()], streams)
+            return int(self._connection.recv(16))
+
+
 @cache
 def _servers(modules: tuple[str, ...]) -> Iterator[Server]:
     # Two servers have different hash seeds, so replicas order their sets differently, as real ones do.
@@ -120,10 +140,10 @@ def _execute(process: subprocess.Popen, arguments: tuple, choose_server) -> None
     namespace = None
     if isinstance(call["args"], list) and call["args"][:3] == ["ip", "netns", "exec"]:
         namespace, *call["args"] = call["args"][3:]
-    if not _can_fork(call):
+    if not _can_fork(call) or not (server := choose_server(command := [*map(str, call["args"])])):
         return _execute_cold(process, *arguments)
     request = {
-        "command": [str(word) for word in call["args"]],
+        "command": command,
         "env": {
             name: str(value) for name, value in (os.environ if call["env"] is None else call["env"]).items()
         },
@@ -131,11 +151,12 @@ def _execute(process: subprocess.Popen, arguments: tuple, choose_server) -> None
         "namespace": namespace,
         "new_session": call["start_new_session"],
         "die_with_parent": call["preexec_fn"] is not None,
+        "is_trainer": isinstance(process, Child),
     }
     streams = [
         own if call[end] == -1 else call[end] for own, end in enumerate(("p2cread", "c2pwrite", "errwrite"))
     ]
-    process.pid = choose_server(request["command"]).fork(request, streams)
+    process.pid = server.fork(request, streams)
     process._child_created = True
     ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
     return process._close_pipe_fds(*(call[end] for end in ends))
@@ -199,6 +220,16 @@ def start(words: list[str], env: dict[str, str], out: Path, err: Path, loaded: t
 # The rest of this file runs in the server and in the processes that it forks.
 
 
+def _receive(connection: socket.socket) -> tuple[dict, list[int]]:
+    """Return the next request and its standard streams, or exit if the other end has closed."""
+    message, streams = b"", []
+    with contextlib.suppress(ConnectionError):
+        message, streams, _, _ = socket.recv_fds(connection, 2 * len(_PADDING), 3)
+    if not message:
+        os._exit(0)
+    return json.loads(message), streams
+
+
 def _serve(connection: socket.socket) -> list[str]:
     """Fork for each request. Return only in a forked process, with the command that it is to run."""
     for number in _STOP_SIGNALS:
@@ -206,18 +237,14 @@ def _serve(connection: socket.socket) -> list[str]:
     with contextlib.suppress(ConnectionError):
         connection.send(b"ready")
     while True:
-        message, streams = b"", []
-        with contextlib.suppress(ConnectionError):
-            message, streams, _, _ = socket.recv_fds(connection, 2 * len(_PADDING), 3)
-        if not message:
-            os._exit(0)
+        request, streams = _receive(connection)
         if not (between := os.fork()):
             between = os.getpid()
             if os.fork():
                 os._exit(0)
             while os.getppid() == between:
                 time.sleep(0.001)
-            return _become(json.loads(message), streams, connection)
+            return _become(request, streams, connection)
         for stream in streams:
             os.close(stream)
         os.waitpid(between, 0)
@@ -226,7 +253,7 @@ def _serve(connection: socket.socket) -> list[str]:
 def _become(request: dict, streams: list[int], connection: socket.socket) -> list[str]:
     """Give this process the state that `exec` would have given it, and report its pid."""
     command = request["command"]
-    if any(word.endswith(LAUNCHERS) for word in command[1:3]):
+    if is_launcher := any(word.endswith(LAUNCHERS) for word in command[1:3]):
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if not os.fork():
             for descriptor in (*streams, ours.detach(), connection.detach()):
@@ -259,7 +286,22 @@ def _become(request: dict, streams: list[int], connection: socket.socket) -> lis
     _show_in_proc(command, request["env"])
     with connection:
         connection.send(str(os.getpid()).encode())
-    return command
+    return _fork_spare(command) if request["is_trainer"] and not is_launcher else command
+
+
+def _fork_spare(command: list[str]) -> list[str]:
+    """Fork a `Spare`. Return the command to run: the trainer's in this process, a keeper's in the child."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    if os.fork():
+        theirs.close()
+        spare = Spare(ours)
+        subprocess.Popen._execute_child = lambda process, *arguments: _execute(
+            process, arguments, lambda words: spare if spare.takes(words) else None
+        )
+        return command
+    ours.close()
+    _show_in_proc(["spare"], {})
+    return _become(*_receive(theirs), theirs)
 
 
 def _reopen_streams(unbuffered: bool) -> None:
