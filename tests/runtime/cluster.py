@@ -112,6 +112,15 @@ class Cluster:
         self.trainer = self.folder / "script.py"
         self.trainer.write_text(script)
 
+    def hold_at(self, step: int | None) -> None:
+        """Make the trainers pause once they have reached this step. None lets them continue.
+
+        A job with a fixed number of steps then cannot end before the test has injected its fault.
+        """
+        new = self.folder / "hold.new"
+        new.write_text(str(sys.maxsize if step is None else step))
+        new.replace(self.folder / "hold")
+
     def start(self, name: str, *args: object, inside: bool = False, **settings: object) -> Group:
         env = {**self.env, **{f"FTKIT_{k.upper()}": str(v) for k, v in settings.items()}}
         arguments = (str(self.trainer), "--until", str(self.until), *map(str, args))

@@ -67,7 +67,10 @@ def main():
     optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.head.parameters(), lr=0.01))
     manager.on_event(lambda event: say(event=event.kind, **event.detail))
     quorums = engine_of(manager).step.quorums
+    hold = args.until.with_name("hold")
     while not args.until.exists():
+        while hold.exists() and manager.current_step() >= int(hold.read_text()):  # see `Cluster.hold_at`
+            time.sleep(0.01)
         optimizer.zero_grad()
         net(torch.randn(2, 64)).square().mean().backward()
         time.sleep(0.01)

@@ -144,6 +144,7 @@ def test_local_training_is_independent_of_torch_defaults(dtype: torch.dtype) -> 
 @pytest.mark.slow
 def test_a_group_of_two_ranks_trains_alone() -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command += ["--no-python", sys.executable]  # The fork server does not support torchrun's `python -u`.
     run = subprocess.run(
         [*command, str(TRAIN_LM), "--shard", "--steps", "3"],
         env={**os.environ, "FTKIT_ALONE": "1", "FTKIT_ETCD": "127.0.0.1:1", "OMP_NUM_THREADS": "1"},

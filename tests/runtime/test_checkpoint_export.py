@@ -37,7 +37,6 @@ def test_the_plain_model_loads_the_export_of_the_final_checkpoint(run, kind):
 def train_sharded(run, ranks, *args, **settings):
     """Run sharded local training to its end, and return the weights and the steps that it resumed at."""
     run.cluster.trainer = Path(__file__).with_name("sharded_local_trainer.py")
-    run.cluster.loaded = ("torch.distributed.fsdp",)
     groups = run.start(1, *args, ranks=ranks, **settings)
     weights = run.cluster.wait_end(groups)[0]["weights"]
     assert run.wait_exit(groups) == [0] * ranks

@@ -42,7 +42,6 @@ class Job:
         """Start `num` groups, and return the processes of all their ranks."""
         groups, env = [], self.cluster.env
         if any(kind in args for kind in SHARDED):
-            self.cluster.loaded = ("torch.distributed.fsdp",)
             ranks = ranks or 2
         for index in range(num):
             port = str(free_ports(1)[0])

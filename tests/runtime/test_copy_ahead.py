@@ -88,7 +88,9 @@ def test_a_spare_follows_changes_and_takes_over_with_a_small_heal(site):
     source, victim = offering(site, site.start_all(2))
     spare = site.start("spare", "--seed", 1)
     site.wait(lambda: received(spare, "copied_ahead") == 5 * LARGE, "the spare's copy", [spare])
-    (site.folder / "change").write_text(str(source.commits()[-1]["step"] + 30))
+    site.hold_at(0)  # Otherwise a member could pass the chosen step before the file is written.
+    (site.folder / "change").write_text(str(source.commits()[-1]["step"] + 5))
+    site.hold_at(None)
     site.wait(lambda: received(spare, "copied_ahead") == 7 * LARGE, "the spare to catch up", [spare])
     victim.signal(signal.SIGKILL)
     joined(site, [source, spare], 2)

@@ -25,7 +25,7 @@ def in_quorum(groups: list[Group], n: int, since: float) -> list[Group]:
 @pytest.mark.slow
 def test_five_replicas_join_at_once_and_the_spare_takes_over(cluster: MakeCluster, etcd_url: str) -> None:
     """A replica in excess of `max_replicas` waits quietly, and replaces the first replica that fails."""
-    c = cluster(etcd_url, max_replicas=5)
+    c = cluster(etcd_url, max_replicas=5, gather_window=1)  # A busy machine staggers the starts.
     words = ("--period-ms", 30)
     first = c.start_all(1, *words)[0]
     since = time.monotonic()

@@ -45,6 +45,8 @@ def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
     flips = ("--flip-weight-at", 33, "--flip-moment-at", 73)
     groups = [c.start(f"trainer-{i}", *(flips if i == 1 else ())) for i in range(3)]
     c.wait(lambda: all(len(g.events("drifted")) == 2 for g in groups), "both to be noticed", groups)
+    # A trainer prints the row of a failed step after the step's events.
+    c.wait(lambda: all(g.commits()[-1]["step"] > 80 for g in groups), "the next commit", groups)
     for g in groups:
         assert [event["step"] for event in g.events("drifted")] == [40, 80]
         for event in g.events("drifted"):

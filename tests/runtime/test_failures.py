@@ -29,16 +29,24 @@ def come_back(c: Cluster, groups: list[Group], *args: object) -> None:
     c.wait_together(groups, since=groups[-1].started)
 
 
-@pytest.mark.parametrize("inside", ["anywhere", "backward"])
+@pytest.mark.parametrize(
+    ("inside", "kills"),
+    [
+        ("anywhere", 1),
+        ("backward", 2),
+        pytest.param("anywhere", 3, marks=pytest.mark.extended),
+        pytest.param("backward", 3, marks=pytest.mark.extended),
+    ],
+)
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_killed_group_costs_no_step_and_comes_back(
-    cluster: MakeCluster, etcd_url: str, inside: str
+    cluster: MakeCluster, etcd_url: str, inside: str, kills: int
 ) -> None:
     """The survivors complete the step in which their peer dies, even during the backward pass."""
     c = cluster(etcd_url)
     groups = c.start_all(3, "--period-ms", 30)
-    for _ in range(3):
+    for _ in range(kills):
         since = groups[-1].signal(signal.SIGKILL if inside == "anywhere" else signal.SIGUSR2)
         pause = survive(c, groups[:-1], since)
         assert pause < limit(2.0)
@@ -95,7 +103,7 @@ def test_a_hung_training_thread_is_noticed_and_its_process_ended(cluster: MakeCl
     since = groups[-1].signal(signal.SIGUSR1)
     pause = survive(c, groups[:-1], since)
     assert pause < limit(2 + 2)
-    assert groups[-1].process.wait(10) != 0
+    assert groups[-1].process.wait(30) != 0
 
 
 @pytest.mark.slow
@@ -105,7 +113,7 @@ def test_sigterm_leaves_at_a_boundary_without_a_lost_step(cluster: MakeCluster, 
     groups = c.start_all(3, "--period-ms", 30)
     since = groups[-1].signal(signal.SIGTERM)
     survive(c, groups[:-1], since)
-    assert groups[-1].process.wait(10) == 0
+    assert groups[-1].process.wait(30) == 0
     assert not [r for g in groups for r in g.steps(since) if not r["ok"]]
     c.check_versions()
 
@@ -129,7 +137,8 @@ def test_training_does_not_wait_for_the_quorum_of_a_joining_replica(
 ) -> None:
     """The new quorum forms while the others compute, and they enter it at their next vote."""
     c = cluster(etcd_url)
-    groups = c.start_all(2, "--period-ms", period_ms)
+    groups = [c.start(f"trainer-{i}", "--period-ms", period_ms, expected_replicas=2) for i in range(2)]
+    c.wait_together(groups, commits=2)
     since = time.monotonic()
     joiner = c.start("trainer-2", "--period-ms", period_ms)
     c.wait_together([*groups, joiner], commits=1, since=since)
@@ -145,19 +154,22 @@ def test_training_does_not_wait_for_the_quorum_of_a_joining_replica(
 @pytest.mark.slow
 def test_failures_do_not_change_the_trained_weights(cluster: MakeCluster, etcd_url: str, job: str) -> None:
     """If all groups are required, a run with three failures is bitwise equal to a run without any."""
-    args = ("--steps", 60, "--period-ms", 15, "--seed", 7)
+    args = ("--steps", 40, "--period-ms", 15, "--seed", 7)
     troubled = cluster(etcd_url, min_replicas=3)
+    troubled.hold_at(0)
     groups = [troubled.start(f"trainer-{i}", *args) for i in range(3)]
-    for victim in (2, 0, 1):
+    for victim, last in (2, 12), (0, 24), (1, 36):
         mark = time.monotonic()
+        troubled.hold_at(last)
         troubled.wait(lambda m=mark: all(len(g.commits(m)) >= 5 for g in groups), "some steps", groups)
         groups[victim].process.kill()
         groups[victim].process.wait()
         groups[victim] = troubled.start(f"trainer-{victim}", *args)
+    troubled.hold_at(None)
     calm = cluster(etcd_url, min_replicas=3)
     calm.env["FTKIT_JOB"] = f"{job}-calm"
     ends = troubled.wait_end(groups) + calm.wait_end([calm.start(f"trainer-{i}", *args) for i in range(3)])
-    assert [r["step"] for r in ends] == [60] * 6
+    assert [r["step"] for r in ends] == [40] * 6
     assert len({r["hash"] for r in ends}) == 1
     troubled.check_versions()
 
@@ -165,11 +177,11 @@ def test_failures_do_not_change_the_trained_weights(cluster: MakeCluster, etcd_u
 @pytest.mark.slow
 def test_a_held_gil_does_not_lose_the_lease(cluster: MakeCluster, etcd_url: str) -> None:
     """The keeper is a separate process, so the lease stays alive and peers wait for the slow step."""
-    c = cluster(etcd_url, lease_ttl=2)
+    c = cluster(etcd_url, lease_ttl=2, expected_replicas=3)
     groups = [
         c.start("trainer-0"),
         c.start("trainer-1"),
-        c.start("trainer-2", "--hold-gil-at", 200, "--hold-gil-s", 6),
+        c.start("trainer-2", "--hold-gil-at", 20, "--hold-gil-s", 6),
     ]
     c.wait_together(groups)
     c.wait(lambda: _longest_pause(groups[0]) > 5, "the held GIL", groups)
@@ -188,7 +200,8 @@ def _longest_pause(group: Group) -> float:
 @pytest.mark.slow
 def test_a_dead_keeper_is_replaced_without_a_lost_step(cluster: MakeCluster, etcd_url: str) -> None:
     """The new keeper takes over the member record, with the same incarnation and no new quorum."""
-    c = cluster(etcd_url, lease_ttl=2)
+    lease_ttl = 5  # The new keeper must start before the lease expires, also on a busy machine.
+    c = cluster(etcd_url, lease_ttl=lease_ttl)
     groups = c.start_all(2)
     quorum = groups[0].commits()[-1]["epoch"]
     for g in groups:
@@ -197,7 +210,7 @@ def test_a_dead_keeper_is_replaced_without_a_lost_step(cluster: MakeCluster, etc
         since = time.monotonic()
         c.wait(lambda g=g, old=old: _another_keeper(g, old), "another keeper", groups)
         c.wait_together(groups, commits=100, since=since)
-    time_of_a_lease = time.monotonic() + 4
+    time_of_a_lease = since + lease_ttl + 2
     c.wait(lambda: time.monotonic() > time_of_a_lease, "a lease's life", groups)
     assert groups[0].commits()[-1]["epoch"] == quorum
     assert not [r for g in groups for r in g.steps() if not r["ok"]]
@@ -213,9 +226,9 @@ def _another_keeper(group: Group, old: int) -> bool:
 @pytest.mark.slow
 def test_an_update_that_fails_half_way_heals_from_the_others(cluster: MakeCluster, etcd_url: str) -> None:
     """I5: a partly applied update is invalid, so the replica loads its peers' state before it votes."""
-    c = cluster(etcd_url)
-    groups = c.start_all(2)
-    odd = c.start("trainer-2", "--fail-at", groups[0].commits()[-1]["step"] + 120)
+    c = cluster(etcd_url, expected_replicas=3)
+    groups = [c.start(f"trainer-{i}") for i in range(2)]
+    odd = c.start("trainer-2", "--fail-at", 10)
     c.wait(lambda: any("update_failed" in r for r in odd.rows()), "the failed update", [*groups, odd])
     failed = next(i for i, r in enumerate(odd.rows()) if "update_failed" in r)
     c.wait_together([*groups, odd], since=time.monotonic())

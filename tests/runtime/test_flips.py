@@ -43,13 +43,14 @@ def flip_bits(c: Cluster, number: int, timeout_s: float, *which: object) -> dict
     return {way: ways.count(way) for way in ("noticed", "gone", "unnoticed")}
 
 
-@pytest.mark.timeout(200)  # 150 steps and 25 heals, on a machine that may be busy
+@pytest.mark.parametrize("number", [8, pytest.param(25, marks=pytest.mark.extended)])
+@pytest.mark.timeout(200)  # up to 150 steps and 25 heals, on a machine that may be busy
 @pytest.mark.slow
 def test_a_flip_that_makes_a_number_huge_does_not_corrupt_the_other_replicas(
-    cluster: MakeCluster, etcd_url: str
+    cluster: MakeCluster, etcd_url: str, number: int
 ) -> None:
     """Flipping the top exponent bit makes the averages infinite, which triggers a comparison at once."""
-    found = flip_bits(cluster(etcd_url, digest_every=EVERY, min_replicas=3), 25, 190.0, "--bit", 30)
+    found = flip_bits(cluster(etcd_url, digest_every=EVERY, min_replicas=3), number, 190.0, "--bit", 30)
     assert found["unnoticed"] == 0
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import json
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -44,8 +44,9 @@ def stop(c: Cluster, group: Group, rank: int = 0, **order: object) -> float:
 
 def status(c: Cluster) -> dict:
     where = ["--etcd", c.env["FTKIT_ETCD"], "--job", c.env["FTKIT_JOB"]]
-    command = [Path(sys.executable).with_name("ftkit"), "status", "--json", *where]
-    return json.loads(subprocess.run(command, capture_output=True, check=False).stdout)
+    with redirect_stdout(io.StringIO()) as out:
+        main(["status", "--json", *where])
+    return json.loads(out.getvalue())
 
 
 @pytest.mark.parametrize(

@@ -22,17 +22,19 @@ def test_a_replica_started_after_the_end_exits_and_a_new_run_trains(
 ) -> None:
     """Otherwise the replica would train from scratch alone, and might overwrite the job's result."""
     c = cluster(etcd_url)
-    groups = c.start_all(3, "--steps", 200)
+    c.hold_at(20)
+    groups = c.start_all(3, "--steps", 30, expected_replicas=3)
     groups[2].process.kill()
-    assert [end["step"] for end in c.wait_end(groups[:2])] == [200, 200]
+    c.hold_at(None)
+    assert [end["step"] for end in c.wait_end(groups[:2])] == [30, 30]
     for _ in range(2):  # it may be restarted repeatedly
-        late = c.start("trainer-2", "--steps", 200, "--start-again")
+        late = c.start("trainer-2", "--steps", 30, "--start-again")
         c.wait(lambda: not late.alive, "who comes back to end")  # noqa: B023
         assert late.process.returncode == 0, late.stderr()[-2000:]
         assert not late.steps()
         assert "the others have finished training" in late.stderr()
         assert "FTKIT_RUN_ID" in late.stderr()
-    assert c.wait_end([c.start("trainer-2", "--steps", 30, run_id="the next")])[0]["step"] == 30
+    assert c.wait_end([c.start("trainer-2", "--steps", 10, run_id="the next")])[0]["step"] == 10
 
 
 WITHOUT_SHUTDOWN = """
@@ -134,10 +136,12 @@ def test_a_replica_that_wakes_after_a_resume_yields_to_the_running_replicas(
 def test_a_replica_that_wakes_after_the_end_exits_too(cluster: MakeCluster, etcd_url: str) -> None:
     """It must not wait for replicas that have already finished."""
     c = cluster(etcd_url, lease_ttl=2, min_replicas=2)
-    *others, straggler = c.start_all(3, "--steps", 400)
+    c.hold_at(20)
+    *others, straggler = c.start_all(3, "--steps", 30, expected_replicas=3)
     frozen = (straggler.keeper_pid(), straggler.process.pid)
     for pid in frozen:
         os.kill(pid, signal.SIGSTOP)
+    c.hold_at(None)
     c.wait_end(others)
     for pid in frozen:
         os.kill(pid, signal.SIGCONT)
@@ -147,14 +151,16 @@ def test_a_replica_that_wakes_after_the_end_exits_too(cluster: MakeCluster, etcd
 
 
 TWO_TRAININGS = """
-import json, sys, time, torch, ftkit
+import json, os, sys, time, torch, ftkit
 
 for number in (1, 2):
     model = torch.nn.Linear(4, number)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with ftkit.Manager(state_dict=model.state_dict, load_state_dict=model.load_state_dict) as manager:
         replica, steps = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, optimizer)
-        while manager.current_step() < 60 * number:
+        while manager.current_step() < 20 * number:
+            while manager.current_step() == 30 and not os.path.exists(sys.argv[2]):
+                time.sleep(0.01)
             steps.zero_grad()
             replica(torch.ones(2, 4)).mean().backward()
             steps.step()
@@ -174,6 +180,7 @@ def test_a_replica_that_restarts_during_a_second_training_skips_the_first(
     first, second = c.start("trainer-0"), c.start("trainer-1")
     c.wait(lambda: len(second.commits(n=2)) > 10, "the second training", [first, second])
     second.process.kill()
+    c.until.touch()  # The script waits for this file, so that it cannot finish before the kill.
     second = c.start("trainer-1")
     mine, other = c.wait_end([first, second])
     assert mine == other
@@ -183,7 +190,9 @@ def test_a_replica_that_restarts_during_a_second_training_skips_the_first(
 
 LOCAL_TRAINING = """
 import torch, ftkit
+from ftkit.runtime import quorums
 
+quorums.REPORT_WAIT_S = 0.5  # The test waits for this report.
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 with ftkit.Manager() as manager, ftkit.LocalSGD(manager, model, optimizer, sync_every=2):

@@ -28,7 +28,7 @@ def test_replicas_commit_equal_steps(nccl: Cluster) -> None:
     assert all(row["ok"] for g in groups for row in g.steps())
 
 
-@pytest.mark.parametrize("how", ["anywhere", "backward"])
+@pytest.mark.parametrize("how", ["backward", pytest.param("anywhere", marks=pytest.mark.extended)])
 @pytest.mark.slow
 def test_a_killed_replica_costs_no_step_and_comes_back(nccl: Cluster, how: str) -> None:
     """NCCL does not report a dead peer, so the survivors' kernels are aborted and launched again."""

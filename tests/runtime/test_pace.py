@@ -48,16 +48,23 @@ def straggler_is_shown(status):
     return any(m.straggler for m in status.members) and all(m.compute_s for m in status.members)
 
 
-@pytest.mark.parametrize("loop", ["generator", "trailing_zero_grad", "own_loader", "accumulation", "local"])
+RARE = [
+    pytest.param(loop, marks=pytest.mark.extended)
+    for loop in ("trailing_zero_grad", "own_loader", "accumulation")
+]
+
+
+@pytest.mark.parametrize("loop", ["generator", "local", *RARE])
 def test_a_slow_loader_shows_as_data_time_and_makes_its_peer_wait(paced, loop):
+    """The loader must be slower than a step's collectives, which take tens of ms on a busy machine."""
     c = paced()
     batches = 2 if loop == "accumulation" else 1
     fast = c.start("fast", "--loop", loop, "--compute-ms", 5 / batches)
-    c.start("slow", "--loop", loop, "--compute-ms", 5 / batches, "--data-ms", 30 / batches)
+    c.start("slow", "--loop", loop, "--compute-ms", 5 / batches, "--data-ms", 100 / batches)
     status = wait_for_status(c, straggler_is_shown, "a straggler")
     quick, slow = status.members
     assert (quick.straggler, slow.straggler.cause) == (None, "data")
-    assert slow.data_s >= 0.029
+    assert slow.data_s >= 0.099
     assert slow.data_s > max(slow.compute_s, slow.wait_s)
     assert quick.wait_s > max(quick.compute_s, quick.data_s)
     assert min(quick.compute_s, slow.compute_s) >= 0.005

@@ -7,12 +7,14 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import ftkit
 from tests.runtime.cluster import Cluster, Group
+from tests.timing import limit
 
 MakeCluster = Callable[..., Cluster]
 
@@ -81,12 +83,13 @@ def test_another_min_replicas_is_refused_by_name(cluster: MakeCluster, etcd_url:
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_an_unreachable_etcd_is_named_in_the_error(cluster: MakeCluster) -> None:
     c = cluster("http://127.0.0.1:9", timeout=4)
     words = last_words(c.start("trainer-0"))
     assert words["error"] == "EtcdUnavailable"
     assert "127.0.0.1:9" in words["message"]
-    assert time.monotonic() - c.groups[0].started < 30
+    assert time.monotonic() - c.groups[0].started < limit(25)
 
 
 @pytest.mark.slow
@@ -114,8 +117,13 @@ def test_settings_that_clash_are_refused_at_the_start(cluster: MakeCluster, etcd
 
 def held() -> tuple[set[str], set[threading.Thread], set[str]]:
     """Return the child processes, threads and sockets of this process."""
-    children = {c for file in Path("/proc/self/task").glob("*/children") for c in file.read_text().split()}
-    files = [os.readlink(file) for file in Path("/proc/self/fd").iterdir() if file.is_symlink()]
+    children, files = set(), set()
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # The thread has ended.
+            children.update((task / "children").read_text().split())
+    for file in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # The file has been closed.
+            files.add(os.readlink(file))
     return children, set(threading.enumerate()), {file for file in files if file.startswith("socket:")}
 
 
@@ -128,4 +136,5 @@ def test_a_failed_manager_constructor_leaks_nothing(monkeypatch: pytest.MonkeyPa
     before = held()
     with pytest.raises(ValueError, match="MASTER_ADDR"):
         ftkit.Manager(etcd="http://127.0.0.1:9", **group)
-    assert held() == before
+    # Only additions count, because the threads and sockets of earlier tests may end meanwhile.
+    assert [now - then for now, then in zip(held(), before, strict=True)] == [set()] * 3

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import signal
+import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -85,9 +86,9 @@ def wait_rounds(cluster: Cluster, groups: list[Group], more: int = 3) -> None:
 @pytest.mark.slow
 def test_each_sample_counts_once_though_members_are_killed(etcd_url: str, local: Make) -> None:
     """A dead replica's unsent samples are reassigned, and no survivor's work is repeated."""
-    length = 15000
+    length = 4000  # At 30 ms per step, the samples last for at least 40 s.
     cluster = local(etcd_url, min_replicas=2)
-    options = ("--length", length, "--period-ms", 10)
+    options = ("--length", length, "--period-ms", 30)
     groups = [cluster.start(f"trainer-{i}", *options) for i in range(3)]
     wait_rounds(cluster, groups)
     for _ in range(2):
@@ -108,7 +109,14 @@ def test_each_sample_counts_once_though_members_are_killed(etcd_url: str, local:
     assert done == Counter(range(length))
 
 
-@pytest.mark.parametrize(("fragments", "delay"), [(1, 0), (2, 2), (1, "none")])
+@pytest.mark.parametrize(
+    ("fragments", "delay"),
+    [
+        (2, 2),
+        pytest.param(1, 0, marks=pytest.mark.extended),
+        pytest.param(1, "none", marks=pytest.mark.extended),
+    ],
+)
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_killed_member_costs_the_others_no_inner_step(
@@ -136,19 +144,23 @@ def test_a_killed_member_costs_the_others_no_inner_step(
 @pytest.mark.slow
 def test_a_leaving_replica_sends_its_updates_first(etcd_url: str, local: Make) -> None:
     """It does so immediately, although the next round is hours away, and the others continue."""
-    cluster = local(etcd_url, progress_timeout=2)  # inner steps count as progress
-    options = ("--fragments", 2, "--sync-every", 10**6)
+    cluster = local(etcd_url, progress_timeout=2, expected_replicas=3)  # inner steps count as progress
+    options = ("--fragments", 2, "--sync-every", 10**6, "--period-ms", 10)
     groups = [cluster.start(f"trainer-{i}", *options) for i in range(3)]
-    cluster.wait(
-        lambda: all(len(g.steps()) > 1500 and g.steps()[-1]["n"] == 3 for g in groups), "steps", groups
-    )
+
+    def has_outlasted_the_timeout(group: Group) -> bool:
+        steps = group.steps()
+        return bool(steps) and steps[-1]["t"] - steps[0]["t"] > 3.5 and steps[-1]["n"] == 3
+
+    cluster.wait(lambda: all(map(has_outlasted_the_timeout, groups)), "steps", groups)
     leaver = groups.pop()
+    made = len(leaver.steps())
     leaver.signal(signal.SIGTERM)
     cluster.wait(lambda: not leaver.alive, "its end", groups)
     assert leaver.process.returncode == 0, leaver.stderr()
     assert [r["members"] for r in rounds(leaver)] == [3, 3]
-    assert all(r["weight"] > 1400 for r in rounds(leaver))
-    since = groups[0].rows()[-1]["t"]
+    assert all(r["weight"] >= made for r in rounds(leaver))
+    since = time.monotonic()
     cluster.wait(lambda: all(g.steps(since)[-1:] and g.steps()[-1]["n"] == 2 for g in groups), "two", groups)
     cluster.finish(groups)
     check(cluster)

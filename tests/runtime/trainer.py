@@ -11,6 +11,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -34,6 +35,13 @@ def digest(*tensors: torch.Tensor) -> str:
 def flip(tensor: torch.Tensor) -> None:
     """Flip a bit of a tensor's first element, but not the lowest bit, which rounding could erase."""
     tensor.detach().view(-1).view(torch.uint8)[0] ^= 64
+
+
+def hold(until: str, step: int) -> None:
+    """Pause while `Cluster.hold_at` names this step or an earlier one."""
+    file = Path(until).parent / "hold"
+    while until and file.exists() and step >= int(file.read_text()):
+        time.sleep(0.01)
 
 
 class PeerGroup(ftkit.ProcessGroupGloo):
@@ -149,6 +157,7 @@ def main() -> None:
     once |= {"weight": args.flip_weight_at, "moment": args.flip_moment_at}
     while manager.current_step() < args.steps and not (args.until and os.path.exists(args.until)):
         before = manager.current_step()
+        hold(args.until, before)
         if args.lag_ms and dist.get_rank() == 0:
             time.sleep(args.lag_ms / 1e3)
         optimizer.zero_grad()
