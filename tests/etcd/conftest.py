@@ -42,7 +42,8 @@ def require_user(server: EtcdServer, *flags: str) -> None:
 @pytest.fixture(scope="module")
 def auth_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
     path = tmp_path_factory.mktemp("auth") / "data"
-    with EtcdServer(data_dir=path, extra=("--auth-token-ttl=1",)) as server:
+    # Clients log in again every second, so the password hash must be cheap.
+    with EtcdServer(data_dir=path, extra=("--auth-token-ttl=1", "--bcrypt-cost=4")) as server:
         require_user(server)
         yield server
 

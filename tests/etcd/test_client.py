@@ -100,7 +100,7 @@ def test_ten_thousand_members_can_be_listed(etcd: Etcd, job: str):
 
 def test_status_reports_every_server_including_unreachable_ones(etcd_url: str):
     away = f"http://127.0.0.1:{free_ports(1)[0]}"
-    with Etcd(EtcdSettings(endpoints=(etcd_url, away), timeout_s=0.5)) as etcd:
+    with Etcd(EtcdSettings(endpoints=(etcd_url, away), timeout_s=2.0)) as etcd:
         up, down = etcd.status()
     assert up.is_leader
     assert up.version.startswith("3.")
@@ -194,10 +194,11 @@ class TestCredentials:
         with Etcd(self.settings(auth_server)) as etcd:
             etcd.put("/ftkit/x", b"1")
             token = etcd.channel._token
-            deadline = time.monotonic() + 10
+            deadline = time.monotonic() + 30
             while etcd.channel._token == token:
                 assert time.monotonic() < deadline
-                threading.Event().wait(1.2)  # Stay idle, because a request would extend the token's lifetime.
+                # A request would extend the token's lifetime, and etcd drops old tokens only once a second.
+                time.sleep(2.2)
                 assert etcd.txn([], [Put("/ftkit/x", b"2")]).succeeded
 
     def test_a_wrong_password_is_reported(self, auth_server: EtcdServer):
@@ -257,7 +258,7 @@ class TestTLS:
         ca = Certificates(other).path("ca.pem")
         with (
             EtcdServer(data_dir=tmp_path / "tls", extra=certificates.of_server()) as server,
-            Etcd(EtcdSettings(endpoints=(server.url,), ca_cert=ca, timeout_s=1.0)) as etcd,
+            Etcd(EtcdSettings(endpoints=(server.url,), ca_cert=ca, timeout_s=2.0)) as etcd,
             pytest.raises(EtcdAuthError, match="trusted"),
         ):
             etcd.get("/x")

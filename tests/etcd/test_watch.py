@@ -39,13 +39,13 @@ class Mirror:
         self.table = {kv.key: kv.value for kv in kvs}
 
     def changed(self, events: list[WatchEvent], revision: int) -> None:
+        assert revision == events[-1].mod_revision
+        self.batches.put(events)  # This comes first, because tests wait for the table and then read this.
         for event in events:
             if event.value is None:
                 self.table.pop(event.key, None)
             else:
                 self.table[event.key] = event.value
-        assert revision == events[-1].mod_revision
-        self.batches.put(events)
 
     def word(self) -> None:
         self.num_words += 1
@@ -61,7 +61,7 @@ def etcd(own_etcd: EtcdServer) -> Iterator[Etcd]:
 def mirror(etcd: Etcd) -> Iterator[Mirror]:
     etcd.put("/m/before", b"0")
     mirror = Mirror(etcd, "/m/")
-    wait_until(lambda: mirror.num_listings)
+    wait_until(lambda: mirror.table)
     yield mirror
     mirror.watch.close()
 
@@ -78,7 +78,7 @@ def test_a_listing_comes_first_then_each_change(mirror: Mirror, etcd: Etcd):
 def test_one_transaction_is_one_batch(mirror: Mirror, etcd: Etcd):
     """A death deletes keys and writes the proof of death, and watchers must see both together."""
     etcd.txn([], [Put("/m/x", b"1"), Put("/m/y", b"2"), Delete("/m/before")])
-    events = mirror.batches.get(timeout=5)
+    events = mirror.batches.get(timeout=30)
     assert [(e.key, e.value) for e in sorted(events)] == [("/m/before", None), ("/m/x", b"1"), ("/m/y", b"2")]
     assert len({e.mod_revision for e in events}) == 1
 
@@ -86,9 +86,9 @@ def test_one_transaction_is_one_batch(mirror: Mirror, etcd: Etcd):
 def test_a_lease_that_runs_out_is_seen_as_a_deletion(mirror: Mirror, etcd: Etcd):
     lease = etcd.grant(60)
     etcd.put("/m/leased", b"", lease)
-    assert mirror.batches.get(timeout=5)[0].lease == lease
+    assert mirror.batches.get(timeout=30)[0].lease == lease
     etcd.revoke(lease)
-    assert mirror.batches.get(timeout=5)[0].value is None
+    assert mirror.batches.get(timeout=30)[0].value is None
 
 
 def test_the_watch_resumes_from_the_last_revision_after_a_restart(

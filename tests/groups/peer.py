@@ -54,6 +54,11 @@ class Member:
     def configure(self, name: str, timeout_s: float = 20, **where: Any) -> None:
         self.group(name).configure(**where, timeout_s=timeout_s)
 
+    def await_configure(self, name: str) -> None:
+        """Return when the main thread is inside `configure`."""
+        while name not in self.groups or self.groups[name]._attempt is None:
+            time.sleep(0.005)
+
     def abort(self, name: str, why: str = "told to") -> None:
         self.group(name).abort(why)
 
@@ -256,7 +261,7 @@ def main() -> None:
     def read() -> None:
         for line in sys.stdin:
             command = json.loads(line)
-            if command["do"] == "abort":
+            if command["do"] in ("abort", "await_configure"):
                 threading.Thread(target=carry_out, args=(command,)).start()
             else:
                 inbox.put(command)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import queue
 import signal
 import threading
 import time
@@ -53,6 +54,13 @@ def form(members: list[Any], store: str, name: str = "data") -> None:
     ]
     for answer in answers:
         assert answer().error == ""
+
+
+def check_waiting(peer: Any, configuring: Callable[..., Any], name: str = "data") -> None:
+    """Check that a peer is blocked in `configure`. An abort before that call would have no effect."""
+    peer.ask("await_configure", name=name)
+    with pytest.raises(queue.Empty):
+        configuring(0.2)
 
 
 def totals(members: list[Any], name: str = "data", **arguments: Any) -> list[float]:
@@ -118,7 +126,7 @@ def test_all_survivors_are_unblocked_when_one_member_is_killed(peers: Peers, sto
     members[2].kill()
     aborts = [peer.tell("abort", name="data") for peer in survivors]
     assert all(abort().took_s < limit(PROMPT_S) for abort in aborts)
-    answers = [wait(PROMPT_S) for wait in waits]
+    answers = [wait(limit(PROMPT_S)) for wait in waits]
     assert {a.error for a in answers} <= {"Aborted", "GroupError"}
     form(survivors, store.address)
     assert totals(survivors) == [3.0] * 3
@@ -138,7 +146,7 @@ def test_a_frozen_peer_does_not_block_the_others(peers: Peers, store: Rendezvous
         for peer in members[:2]:
             assert peer.tell("abort", name="data", why="rank 2 is gone")().took_s < limit(PROMPT_S)
         for wait in waits:
-            answer = wait(PROMPT_S)
+            answer = wait(limit(PROMPT_S))
             assert answer.error == "Aborted"
             assert answer.message == "rank 2 is gone"
         form(members[:2], store.address)
@@ -156,7 +164,7 @@ def test_a_waiting_recv_is_aborted(peers: Peers, store: RendezvousStore) -> None
     members[0].ask("start_recv", name="data", src=1)
     wait = members[0].tell("wait", name="data")
     assert members[0].tell("abort", name="data")().took_s < limit(PROMPT_S)
-    assert wait(PROMPT_S).error == "Aborted"
+    assert wait(limit(PROMPT_S)).error == "Aborted"
 
 
 def test_a_message_arrives(peers: Peers, store: RendezvousStore) -> None:
@@ -191,9 +199,9 @@ def test_abort_ends_a_large_collective_at_any_moment(
     # The pause chooses the moment of the abort; there is no condition to wait for.
     threading.Event().wait(pause_s)
     assert members[0].tell("abort", name="data")().took_s < limit(PROMPT_S)
-    assert waits[0](PROMPT_S).error in {"Aborted", ""}
+    assert waits[0](limit(PROMPT_S)).error in {"Aborted", ""}
     assert members[1].tell("abort", name="data")().took_s < limit(PROMPT_S)
-    assert waits[1](PROMPT_S).error in {"Aborted", "GroupError", ""}
+    assert waits[1](limit(PROMPT_S)).error in {"Aborted", "GroupError", ""}
 
 
 @pytest.mark.timing
@@ -208,7 +216,7 @@ def test_abort_ends_a_half_received_message(peers: Peers, store: RendezvousStore
         threading.Event().wait(0.05)  # somewhere in the middle: the message is 200 MB long
         members[1].signal(signal.SIGSTOP)
         assert members[0].tell("abort", name="data")().took_s < limit(PROMPT_S)
-        assert wait(PROMPT_S).error == "Aborted"
+        assert wait(limit(PROMPT_S)).error == "Aborted"
     finally:
         members[1].kill()
 
@@ -345,10 +353,9 @@ def test_the_error_names_the_peer_that_did_not_join(peers: Peers, store: Rendezv
 def test_abort_interrupts_the_wait_for_a_peer_that_never_joins(peers: Peers, store: RendezvousStore) -> None:
     (peer,) = peers(1)
     configuring = peer.tell("configure", name="data", store=store.address, prefix="x", rank=0, size=2)
-    with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet: it waits, as it should
-        configuring(0.2)
+    check_waiting(peer, configuring)
     assert peer.tell("abort", name="data")().took_s < limit(PROMPT_S)
-    answer = configuring(PROMPT_S)
+    answer = configuring(limit(PROMPT_S))
     assert answer.error == "Aborted"
     form([peer], store.address)
     assert totals([peer]) == [1.0]
@@ -367,10 +374,9 @@ def test_abort_ends_the_wait_for_a_peer_that_fails_while_connecting(peers: Peers
         assert b"\x7f\x00\x00\x01" in ours
         # The peer with the higher address is the one that connects, and this peer never will.
         link.set("0/1", ours.replace(b"\x7f\x00\x00\x01", b"\x7f\x00\x00\x02"))
-        with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet: it waits, as it should
-            configuring(0.2)
+        check_waiting(peer, configuring, "late")
         assert peer.tell("abort", name="late")().took_s < limit(PROMPT_S)
-        assert configuring(PROMPT_S).error == "Aborted"
+        assert configuring(limit(PROMPT_S)).error == "Aborted"
         wait_until(lambda: peer.ask("usage")["threads"] <= threads)
         with pytest.raises(GroupError, match="rank 0 disconnected"):
             link.get("never")
@@ -383,11 +389,10 @@ def test_abort_ends_a_rendezvous_whose_host_is_gone(peers: Peers, how: signal.Si
     peer, host = peers(2)
     address = host.ask("host")
     configuring = peer.tell("configure", name="data", store=address, prefix="x", rank=0, size=2)
-    with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet
-        configuring(0.2)
+    check_waiting(peer, configuring)
     host.signal(how)
     assert peer.tell("abort", name="data")().took_s < limit(PROMPT_S)
-    assert configuring(PROMPT_S).error in {"Aborted", "GroupError"}
+    assert configuring(limit(PROMPT_S)).error in {"Aborted", "GroupError"}
     host.kill()
 
 
@@ -400,15 +405,14 @@ def test_a_rendezvous_at_a_frozen_host_times_out(peers: Peers) -> None:
     try:
         answer = peer.tell(
             "configure", name="data", store=address, prefix="x", rank=0, size=2, timeout_s=0.5
-        )(5.0)
+        )()
         assert answer.error == "GroupError"
         assert "does not answer" in answer.message
         assert answer.took_s < limit(0.5 + PROMPT_S)
         configuring = peer.tell("configure", name="data", store=address, prefix="y", rank=0, size=2)
-        with pytest.raises(Exception):  # noqa: B017, PT011 - no answer yet
-            configuring(0.1)
+        check_waiting(peer, configuring)
         peer.ask("abort", name="data")
-        assert configuring(PROMPT_S).error == "Aborted"
+        assert configuring(limit(PROMPT_S)).error == "Aborted"
     finally:
         host.kill()
 
@@ -439,7 +443,7 @@ def test_a_dead_members_orphans_do_not_hide_its_death(
         wait = members[0].tell("wait", name="data")
         start = time.monotonic()
         members[1].kill()
-        answer = wait(PROMPT_S)
+        answer = wait(limit(PROMPT_S))
         assert answer.error == "GroupError"
         assert time.monotonic() - start < limit(PROMPT_S)
     finally:

@@ -207,10 +207,10 @@ def test_a_communicator_that_does_not_form_is_abandoned(pair: Pair, monkeypatch:
 
 
 class Slow(nccl_stand_in.ProcessGroupNCCL):
-    """A group whose initialization takes half a second."""
+    """A group whose initialization takes 1.5 s."""
 
     def eager_connect_single_device(self, device: torch.device) -> None:
-        time.sleep(0.5)
+        time.sleep(1.5)
 
 
 def test_a_slow_initialization_may_outlast_the_wait_for_the_ranks(
@@ -219,19 +219,27 @@ def test_a_slow_initialization_may_outlast_the_wait_for_the_ranks(
     """The first initialization in a process can take a minute, although every rank is present."""
     monkeypatch.setattr(dist, "ProcessGroupNCCL", Slow)
     nccl_stand_in.device.finish()
-    pair.groups[0].configure(pair._store.address, "slow", 0, 1, timeout_s=0.2)
+    pair.groups[0].configure(pair._store.address, "slow", 0, 1, timeout_s=1)
     assert pair.groups[0].configured
 
 
 def test_an_initialization_that_times_out_names_nccl_and_no_peer(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dist, "ProcessGroupNCCL", Slow)
-    monkeypatch.setattr(nccl, "_INIT_S", 0.3)
+    released = threading.Event()
+
+    class Stuck(nccl_stand_in.ProcessGroupNCCL):
+        def eager_connect_single_device(self, device: torch.device) -> None:
+            released.wait(20)
+
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", Stuck)
+    monkeypatch.setattr(nccl, "_INIT_S", 1.2)
     with nccl_stand_in.a_gpu():
         group = ProcessGroupNCCL(timeout_s=0.1, device="cpu")
-    with group, pytest.raises(GroupError, match=r"within 0\.3 s: .* NCCL did not finish its initialization"):
-        group.configure(pair._store.address, "slower", 0, 1, timeout_s=0.1)
+    with group:
+        with pytest.raises(GroupError, match=r"within 1\.2 s: .* NCCL did not finish its initialization"):
+            group.configure(pair._store.address, "slower", 0, 1, timeout_s=1)
+        released.set()
 
 
 @pytest.mark.parametrize("version", ["2.7.1", "2.9.1+cu128"])

@@ -146,7 +146,7 @@ class World:
 
     def train(self, *names: str, **settings: Any) -> list[Rank]:
         """Start groups and bring them into one quorum."""
-        ranks = [self.start(n, **settings) for n in names]
+        ranks = [self.start(n, expected_replicas=len(names), **settings) for n in names]
         for r in ranks:
             r.wait("Welcome")
         for r in ranks:

@@ -41,7 +41,7 @@ def test_a_change_during_the_creation_of_a_watch_is_not_lost(
 
         watcher = EtcdWatcher(etcd, keys, "a", post)
         watcher.start()
-        wait_until(lambda: any(isinstance(found, ev.Changed) for found in heard), 5.0)
+        wait_until(lambda: any(isinstance(found, ev.Changed) for found in heard))
         watcher.close()
     assert not [found for found in heard if isinstance(found, Exception)]
 

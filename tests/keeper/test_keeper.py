@@ -15,6 +15,7 @@ import pytest
 from ftkit.config import LAUNCH_NEWS, Settings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.keeper.client import KeeperClient
+from ftkit.keeper.processes import process_state
 from tests.conftest import wait_until
 from tests.keeper.conftest import Rank, World, alive
 from tests.timing import limit
@@ -115,8 +116,9 @@ def test_training_continues_when_a_keeper_dies(world: World):
     a, b = world.train("a", "b")
     first = b.keeper_pid()
     os.kill(first, signal.SIGKILL)
-    second = wait_until(lambda: (p := b.keeper_pid()) != first and p)
-    b.wait("Welcome")
+    b.wait("Welcome")  # This wait comes first, because `keeper_pid` skips all other reports.
+    second = b.keeper_pid()
+    assert second not in (0, first)
     lease = world.etcd.get(world.keys.member_of("b")).lease
     assert wait_until(lambda: world.etcd.keep_alive(lease) > 0)
     assert world.get(world.keys.quorum)["id"] == 1
@@ -333,7 +335,7 @@ def test_a_keeper_exits_if_its_trainer_dies_before_connecting(world: World, old_
     a = world.start("a", more={"old_kernel": old_kernel, "connects": False})
     keeper = a.wait("up")["value"]["keeper"]
     a.kill()
-    wait_until(lambda: not alive(keeper))
+    wait_until(lambda: process_state(keeper) in ("", "Z"))  # init may take seconds to reap an orphan.
 
 
 @pytest.mark.slow
@@ -436,7 +438,7 @@ def test_embedded_means_one_etcd_for_all_groups_of_the_machine(
     """The first keeper starts the embedded etcd, and the last keeper stops it."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     with closing(World(job, "embedded")) as world:
-        a, b = world.train("a", "b", gather_window=1.0)
+        a, b = world.train("a", "b")
         for r in (a, b):
             r.do("goodbye", False)
             r.wait("Gone")

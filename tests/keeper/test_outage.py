@@ -243,8 +243,8 @@ class Cable:
 def test_a_partitioned_member_detects_the_partition_and_rejoins(own_world: World, own_etcd: EtcdServer):
     """The member knows how stale its view is (I3), and later learns that its peers continued (I4)."""
     with closing(Cable(own_etcd.client_port)) as cable:
-        a = own_world.start("a")
-        b = own_world.start("b", etcd=cable.url)
+        a = own_world.start("a", expected_replicas=2)
+        b = own_world.start("b", expected_replicas=2, etcd=cable.url)
         for r in (a, b):
             r.wait("Welcome")
         for r in (a, b):

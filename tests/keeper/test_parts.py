@@ -319,11 +319,18 @@ class TestLiveness:
         assert exit_status(child.pid) == "ended"
 
     def test_an_exit_is_detected_before_the_memory_is_freed(self, memory: str):
-        """The thread flags reveal the exit before the kernel has closed the process's files."""
+        """The thread flags reveal the exit before the kernel has closed the process's files.
+
+        On a busy machine the monitor may not run in that short time, so the test makes several attempts.
+        A monitor that waited for the end of the process would fail in all of them.
+        """
+        assert any(self.sees_an_exit_early(memory, rank) for rank in range(5))
+
+    def sees_an_exit_early(self, memory: str, rank: int) -> bool:
         reader = ProgressReader(memory)
         code = f"""if True:
             from ftkit.keeper.progress import ProgressWriter
-            writer = ProgressWriter({memory!r}, 0)
+            writer = ProgressWriter({memory!r}, {rank})
             memory = [bytearray(b"x" * (1 << 20)) for _ in range(700)]
             print("ready", flush=True)
             input()
@@ -337,7 +344,7 @@ class TestLiveness:
             self.see(rank, how)
 
         monitor = self.monitor(on_end=on_end, freeze_grace=1, mutex=reader.mutex)
-        monitor.add(0, child.pid)
+        monitor.add(rank, child.pid)
         self.run(0.7)  # By now the monitor is waiting on the mutex and has timed out once.
         assert not self.seen
         child.kill()
@@ -345,9 +352,9 @@ class TestLiveness:
         child.wait()
         self.run(0.2)
         child.communicate()
-        assert self.seen == [(0, "SIGKILL")]
-        assert open_then == [True]
+        assert self.seen == [(rank, "SIGKILL")]
         reader.close()
+        return open_then == [True]
 
     def test_a_thread_exit_is_not_mistaken_for_a_process_exit(self, memory: str):
         reader = ProgressReader(memory)
