@@ -136,7 +136,7 @@ def test_each_sample_is_trained_on_once_although_a_replica_is_killed_and_rejoins
     that cannot be loaded.
     """
     with ExitStack() as stack:
-        three = Job(tmp_path, etcd_url, job, stack, **HARD)
+        three = Job(tmp_path, etcd_url, job, stack, length=301, **HARD)
         three.wait_for_three(1)
         three.kill(1)
         end = three.finish()
@@ -202,13 +202,14 @@ def difference(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("epochs", "steps"), [(3, 130), pytest.param(7, 300, marks=pytest.mark.extended)])
 def test_with_a_global_batch_size_the_weights_do_not_depend_on_the_membership(
-    tmp_path: Path, etcd_url: str, job: str
+    tmp_path: Path, etcd_url: str, job: str, epochs: int, steps: int
 ) -> None:
     """The weights equal those of one process that takes the same samples in each step, up to rounding."""
-    killed = course(tmp_path / "killed", etcd_url, job, kills=2, epochs=7)
-    assert len(killed[0]) >= 300
-    assert max(difference(killed, course_of_one(7))) < 1e-9
+    killed = course(tmp_path / "killed", etcd_url, job, kills=2, epochs=epochs)
+    assert len(killed[0]) >= steps
+    assert max(difference(killed, course_of_one(epochs))) < 1e-9
 
 
 @pytest.mark.timeout(1800)

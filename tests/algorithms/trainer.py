@@ -101,7 +101,8 @@ def main() -> None:
                     say(unloaded=loader.indices)
                     continue
                 if not Path(args.hurry).exists():
-                    time.sleep(0.02 if manager.current_step() < 20 else 0.3)  # simulate a slow model
+                    # The long pause keeps the data from running out while a replica is starting.
+                    time.sleep(0.02 if len(manager.members()) == 3 else 0.7)
                 optimizer.step()
                 if optimizer.committed:
                     say(
