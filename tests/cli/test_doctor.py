@@ -21,6 +21,8 @@ from ftkit.etcd.client import Etcd, EtcdSettings, EtcdStatus
 from ftkit.etcd.embedded import EtcdServer
 from tests.cli.conftest import Start
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 NO_TORCH = "--no-torch"
 
 

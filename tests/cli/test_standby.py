@@ -44,6 +44,7 @@ def standbys(folder):
 @pytest.mark.parametrize(
     ("ranks", "program"), [(1, ["train.py"]), pytest.param(2, ["-m", "train"], marks=pytest.mark.extended)]
 )
+@pytest.mark.usefixtures("fork_server")
 def test_a_killed_rank_returns_in_its_standby(start, tmp_path, ranks, program):
     (tmp_path / "slow.py").write_text(SLOW)
     (tmp_path / "train.py").write_text(TRAIN)

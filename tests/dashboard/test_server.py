@@ -7,6 +7,7 @@ import json
 import re
 import socket
 from collections.abc import Iterator
+from functools import partialmethod
 
 import pytest
 
@@ -18,7 +19,9 @@ from ftkit.etcd.client import Etcd
 
 
 @pytest.fixture
-def server(training: None, etcd: Etcd, job: str) -> Iterator[Server]:
+def server(training: None, etcd: Etcd, job: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    # With the default interval, each test would wait half a second for the server to stop.
+    monkeypatch.setattr(Server, "serve_forever", partialmethod(Server.serve_forever, poll_interval=0.01))
     with Feed(etcd, job, Policy()) as feed, Server("127.0.0.1", 0, feed, ("board.example.org",)) as running:
         yield running
 

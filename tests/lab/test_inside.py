@@ -163,6 +163,7 @@ else:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["ftkit", pytest.param("torch", marks=pytest.mark.extended)])
+@pytest.mark.usefixtures("fork_server")
 def test_a_kill_during_a_save_leaves_an_incomplete_file(tmp_path: Path, how: str) -> None:
     (tmp_path / "saves.py").write_text(SAVES)
     (tmp_path / "saved").mkdir()
