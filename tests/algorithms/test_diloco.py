@@ -609,7 +609,7 @@ def test_a_leaving_replica_sends_its_updates_even_if_steps_are_long(
         with diloco.global_parameters():
             return [p.item() for p in model.parameters()]
 
-    (first, second), _ = replicas(2, fn, min_replicas=1)
+    (first, second), _ = replicas(2, fn, min_replicas=1, expected_replicas=2)
     assert min(first, second) > 1.0, "the mean of what both have learnt"
 
 

@@ -103,7 +103,7 @@ def test_a_replica_that_is_ahead_when_a_peer_is_lost_runs_to_the_top_of_its_loop
                 when = manager.current_step() + 4
         return committed, [float(value.sum()) for value in parts.state_dict().values()]
 
-    (first, weights), (second, others), _ = replicas(3, run, min_replicas=2)
+    (first, weights), (second, others), _ = replicas(3, run, min_replicas=2, expected_replicas=3)
     assert weights == others
     assert all(place == step % 2 for step, place in (first | second).items())
     assert len(first.keys() & second.keys()) >= 10

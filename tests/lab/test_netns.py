@@ -67,17 +67,17 @@ def test_partitions_may_overlap_and_end_in_any_order(machines: Machines) -> None
             assert server.stdout is not None
             assert server.stdout.readline() == b"ready\n"
 
-            def reaches() -> list[bool]:
-                return [ask(machines, h, machines.address("a"), 0.3) == "hello" for h in ("b", "c")]
+            def reaches(host: str, timeout_s: float = 20) -> bool:
+                return ask(machines, host, machines.address("a"), timeout_s) == "hello"
 
-            assert reaches() == [True, True]
+            assert [reaches("b"), reaches("c")] == [True, True]
             alone = machines.cut(["b"], ["home", "a", "c"])
             halves = machines.cut(["b", "c"], ["home", "a"])
-            assert reaches() == [False, False]
+            assert [reaches("b", 0.3), reaches("c", 0.3)] == [False, False]
             halves()
-            assert reaches() == [False, True], "b is still isolated"
+            assert [reaches("b", 0.3), reaches("c")] == [False, True], "b is still isolated"
             alone()
-            assert reaches() == [True, True]
+            assert [reaches("b"), reaches("c")] == [True, True]
         finally:
             server.kill()
 

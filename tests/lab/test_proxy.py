@@ -181,10 +181,15 @@ def test_the_proxy_closes_the_connection_if_its_target_is_unreachable() -> None:
 def test_network_faults_on_the_link_to_etcd_are_injected_and_undone(
     etcd_server: EtcdServer, job: str, kind: str
 ) -> None:
-    with Proxy(etcd_server.url) as network, Etcd(EtcdSettings(endpoints=network.urls, timeout_s=1.0)) as etcd:
+    fails = kind in ("net-truncate", "net-silent")
+    timeout_s = 1.0 if fails else 30.0
+    with (
+        Proxy(etcd_server.url) as network,
+        Etcd(EtcdSettings(endpoints=network.urls, timeout_s=timeout_s)) as etcd,
+    ):
         etcd.put(f"/test/{job}", b"x" * 800)
         undo = network.strike(kind, 0.5, 0.4)
-        if kind in ("net-truncate", "net-silent"):
+        if fails:
             with pytest.raises(EtcdUnavailable):
                 etcd.get(f"/test/{job}")
         else:

@@ -38,6 +38,8 @@ def test_the_state_arrives_intact_when_a_source_is_throttled_corrupts_data_and_d
 
         def progress(report: Progress) -> None:
             while worse and report.bytes_done > worse[0][0]:
+                if len(worse) == 1 and "wrong checksum" not in caplog.text:
+                    return  # The source must not die before its corrupt data has arrived.
                 worse.pop(0)[1]()
 
         joiner = stack.enter_context(HTTPTransport(token="t", stall_s=0.5))

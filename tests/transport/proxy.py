@@ -15,6 +15,21 @@ Its arguments are the proxy, the number of bytes sent so far on this connection,
 """
 
 
+def hold(until: Callable[[], object], *, after: int) -> Mangle:
+    """Forward `after` bytes in total, and the rest only when `until()` is true.
+
+    A fetch through such a proxy cannot finish before the event that the test is about.
+    """
+
+    def mangle(proxy: Proxy, before: int, data: bytes) -> bytes | None:
+        while proxy.bytes_sent >= after and not until():
+            if proxy.stop.wait(0.005):
+                return None
+        return data
+
+    return mangle
+
+
 class Proxy:
     """A proxy that forwards connections to a source and passes the responses through `mangle`."""
 

@@ -18,6 +18,7 @@ import pytest
 import torch
 
 from tests.timing import limit
+from tests.transport.proxy import hold
 from tests.transport.source_process import make_state
 from transport import (
     ChecksumError,
@@ -82,8 +83,8 @@ def crawl(after: int) -> Callable[..., bytes | None]:
     return mangle
 
 
-@pytest.fixture(scope="module")
-def victim() -> Iterator[tuple[subprocess.Popen[str], str]]:
+@pytest.fixture
+def victim(fork_server: None) -> Iterator[tuple[subprocess.Popen[str], str]]:
     command = [sys.executable, str(HERE / "source_process.py"), "5", "64"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -93,7 +94,6 @@ def victim() -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 @pytest.mark.parametrize("sent", [signal.SIGSTOP, signal.SIGKILL], ids=["freezes", "dies"])
 @pytest.mark.slow
-@pytest.mark.usefixtures("fork_server")
 def test_a_source_that_dies_or_freezes_in_the_middle_is_replaced_by_the_others(
     make_transport: Make,
     victim: tuple[subprocess.Popen[str], str],
@@ -134,7 +134,8 @@ def test_one_flipped_bit_is_found_and_fetched_again_elsewhere(
     for source in sources:
         source.publish("v", state)
     proxy = make_proxy(sources[0].address, flip(at=600_000))
-    make_transport().fetch([proxy.address, sources[1].address], "v", into, deadline_s=20)
+    good = make_proxy(sources[1].address, hold(lambda: "wrong checksum" in caplog.text, after=100_000))
+    make_transport().fetch([proxy.address, good.address], "v", into, deadline_s=20)
     assert equal(into, state)
     assert f"from {proxy.address} have a wrong checksum" in caplog.text
 
@@ -252,20 +253,19 @@ def test_a_very_slow_source_does_not_delay_the_end_of_the_fetch(
 
 
 def test_the_error_names_every_source_and_what_it_did(
-    make_transport: Make, make_proxy: Callable[..., Any]
+    make_transport: Make, make_proxy: Callable[..., Any], gone: str
 ) -> None:
     state = make_state(1, 4)
-    source, wrong, gone = make_transport(), make_transport(token="other"), make_transport()
+    source, wrong = make_transport(), make_transport(token="other")
     source.publish("v", state)
     wrong.publish("v", state)
-    gone.close()
     broken = make_proxy(source.address, truncate(100))
     with pytest.raises(SourceError) as caught:
-        make_transport().fetch([broken.address, wrong.address, gone.address], "v", {}, deadline_s=30)
+        make_transport().fetch([broken.address, wrong.address, gone], "v", {}, deadline_s=30)
     text = str(caught.value)
     assert f"{broken.address}: the source closed the connection" in text
     assert f"{wrong.address}: the source refused the token" in text
-    assert f"{gone.address}: cannot connect: Connection refused" in text
+    assert f"{gone}: cannot connect: Connection refused" in text
 
 
 @pytest.mark.slow

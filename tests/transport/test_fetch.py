@@ -249,12 +249,12 @@ def test_the_deadline_bounds_the_wait_and_names_what_each_source_did(make_transp
     assert time.monotonic() - begun < limit(2)
 
 
-def test_a_source_that_refuses_connections_fails_the_fetch_immediately(make_transport: Make) -> None:
-    gone = make_transport()
-    gone.close()
+def test_a_source_that_refuses_connections_fails_the_fetch_immediately(
+    make_transport: Make, gone: str
+) -> None:
     begun = time.monotonic()
     with pytest.raises(SourceError, match="Connection refused"):
-        make_transport().fetch([gone.address], "v", {}, deadline_s=30)
+        make_transport().fetch([gone], "v", {}, deadline_s=30)
     assert time.monotonic() - begun < 5
 
 

@@ -44,8 +44,7 @@ class Echo:
 
 
 @pytest.fixture
-def echo(monkeypatch: pytest.MonkeyPatch) -> Iterator[Echo]:
-    monkeypatch.setattr(net, "GREETING_S", 1.0)
+def echo() -> Iterator[Echo]:
     echo = Echo()
     yield echo
     echo.server.close()
@@ -156,14 +155,20 @@ def test_invalid_input_of_any_kind_does_no_harm(echo: Echo) -> None:
     assert echo.works()
 
 
-def test_a_silent_unauthenticated_client_is_disconnected_in_time(echo: Echo) -> None:
+def test_a_silent_unauthenticated_client_is_disconnected_in_time(
+    echo: Echo, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(net, "GREETING_S", 1.0)
     with raw(echo.port) as sock:
         read_frame(sock)
         assert sock.recv(10) == b""
 
 
-def test_a_slow_unauthenticated_client_is_disconnected_in_time(echo: Echo) -> None:
+def test_a_slow_unauthenticated_client_is_disconnected_in_time(
+    echo: Echo, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The deadline applies to the whole handshake, not to each byte."""
+    monkeypatch.setattr(net, "GREETING_S", 1.0)
     sock = raw(echo.port)
     begun = time.monotonic()
     with contextlib.suppress(ConnectionError):
@@ -175,6 +180,7 @@ def test_a_slow_unauthenticated_client_is_disconnected_in_time(echo: Echo) -> No
                     break
     assert time.monotonic() - begun < 5.0
     sock.close()
+    monkeypatch.undo()
     assert echo.works()
 
 

@@ -19,15 +19,13 @@ def new_state(megabytes: int) -> dict[str, torch.Tensor]:
     return {f"p{i}": torch.randint(0, 256, (MB,), dtype=torch.uint8) for i in range(megabytes)}
 
 
-def test_progress_reports_the_bytes_and_rate_of_each_source(make_transport: Make) -> None:
+def test_progress_reports_the_bytes_and_rate_of_each_source(make_transport: Make, gone: str) -> None:
     state = new_state(16)
     into = {name: tensor + (name != "p3") for name, tensor in state.items()}
     sources = [make_transport(chunk_bytes=256 * KB) for _ in range(2)]
-    gone = make_transport()
-    gone.close()
     for source in sources:
         source.publish("v", state)
-    addresses = [source.address for source in (*sources, gone)]
+    addresses = [*(source.address for source in sources), gone]
     seen: list[Progress] = []
     make_transport().fetch(addresses, "v", into, deadline_s=30, reuse=True, progress=seen.append)
     last = seen[-1]

@@ -193,7 +193,7 @@ def test_a_client_that_sends_its_headers_byte_by_byte_is_dropped(make_transport:
         sock.settimeout(0.05)
         closed = False
         while not closed:
-            assert time.monotonic() - begun < 5
+            assert time.monotonic() - begun < limit(2)
             try:
                 sock.send(b"x")
                 closed = sock.recv(1) == b""

@@ -162,12 +162,10 @@ def test_another_source_of_the_same_shard_takes_over_from_one_that_disconnects(
 
 
 def test_a_shard_without_a_source_is_an_error_that_names_it(
-    make_transport: Make, shards: list[list[str]]
+    make_transport: Make, shards: list[list[str]], gone: str
 ) -> None:
-    gone = make_transport()
-    gone.close()
-    with pytest.raises(SourceError, match=f"{gone.address}: cannot connect"):
-        make_transport().fetch_shards([shards[0], [gone.address]], "v", whole(), deadline_s=60)
+    with pytest.raises(SourceError, match=f"{gone}: cannot connect"):
+        make_transport().fetch_shards([shards[0], [gone]], "v", whole(), deadline_s=60)
 
 
 def test_incomplete_shards_or_a_mismatched_destination_are_refused(

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+from tests.transport.proxy import hold
 from tests.transport.source_process import __file__ as source_script
 from tests.transport.source_process import make_state
 from transport import HTTPTransport, Progress
@@ -124,11 +125,11 @@ def test_few_bytes_are_sent_twice_when_a_source_is_killed_half_way(
     others = [make_transport(chunk_bytes=MB) for _ in range(2)]
     for source in others:
         source.publish("v", state)
+    killed: list[int] = []
     proxies = [
-        make_proxy(each, lambda proxy, before, data: data)
+        make_proxy(each, hold(lambda: killed, after=19 * MB))
         for each in (address, *(source.address for source in others))
     ]
-    killed: list[int] = []
 
     def progress(report: Progress) -> None:
         if not killed and report.bytes_done >= 32 * MB:

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from tests.timing import limit
+from tests.transport.proxy import hold
 from transport import HTTPTransport, Progress, TransportError
 from transport.joiner.swarm import MAX_SWARM, Peer, Swarm, neighbours
 
@@ -144,13 +145,15 @@ def test_a_joiner_that_dies_while_it_serves_is_replaced(
     state = new_state(128)
     source = make_transport(chunk_bytes=256 * KB)
     source.publish("v", state)
-    proxy = make_proxy(source.address, paced)
+    has_died = threading.Event()
+    proxy = make_proxy(make_proxy(source.address, paced).address, hold(has_died.is_set, after=16 << 20))
     joiners = [Joiner(make_transport(), state) for _ in range(3)]
     addresses = [joiner.transport.address for joiner in joiners]
     for joiner in joiners:
         joiner.start([proxy.address], addresses)
     wait_until(lambda: joiners[1].done > 1 << 20, "it has begun")
     joiners[1].transport.close()
+    has_died.set()
     for joiner in joiners:
         joiner.finish()
     assert joiners[1].error is not None

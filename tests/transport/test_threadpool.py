@@ -17,8 +17,8 @@ def pool() -> Iterator[ThreadPool]:
         yield pool
 
 
-def idle() -> int:
-    return sum(thread.name == IDLE for thread in threading.enumerate())
+def idle() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name == IDLE}
 
 
 def make_idle(pool: ThreadPool, num: int) -> None:
@@ -93,14 +93,14 @@ def test_a_failed_task_counts_as_finished_and_is_reported(
 
 
 def test_close_leaves_no_idle_thread_and_waits_for_no_work() -> None:
-    before, begun, gate = idle(), threading.Event(), threading.Event()
+    before, begun, gate = set(threading.enumerate()), threading.Event(), threading.Event()
     with ThreadPool() as pool:
         make_idle(pool, 3)
         task = pool.start(lambda: _wait(begun, gate), "work")
         assert begun.wait(5.0)
-    for thread in [thread for thread in threading.enumerate() if thread.name == IDLE]:
-        thread.join(5.0)  # This thread was about to become idle.
-    assert idle() == before
+    for thread in idle() - before:
+        thread.join(30.0)  # This thread was about to become idle.
+    assert not idle() - before
     assert not task.wait(0.0)
     gate.set()
     assert task.wait(5.0)
@@ -108,7 +108,7 @@ def test_close_leaves_no_idle_thread_and_waits_for_no_work() -> None:
 
 def _wait(begun: threading.Event, gate: threading.Event) -> None:
     begun.set()
-    gate.wait(5.0)
+    gate.wait(60.0)
 
 
 def test_a_forked_child_starts_with_an_empty_pool(pool: ThreadPool) -> None:

@@ -176,7 +176,7 @@ def test_a_response_to_any_client_is_completed_from_the_copy(make_transport: Mak
     url = urlsplit(source.address)
     with socket.create_connection((url.hostname, url.port), 10) as sock:
         sock.sendall(b"GET /v1/v/state.safetensors HTTP/1.1\r\nAuthorization: Bearer secret\r\n\r\n")
-        received = sock.recv(1000)
+        received = bytearray(sock.recv(1000))
         source.withdraw()
         for tensor in state.values():
             tensor.zero_()
