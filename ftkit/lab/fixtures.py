@@ -53,7 +53,7 @@ class LaunchedJob:
         return roster
 
     def wait_training(self, *names: str, after: int = 0, timeout_s: float = 60.0) -> int:
-        """Wait until the named replica groups, and no others, form a quorum. Return the quorum's id.
+        """Wait until exactly the named replica groups form a quorum, and return the quorum's id.
 
         The id must be above `after`. Pass the id from before a fault to wait for a new quorum.
         """

@@ -42,7 +42,7 @@ class Life:
 
     @property
     def end(self) -> Line | None:
-        """The last log line of a trainer that exited by itself, or None, for example after SIGKILL."""
+        """The `end` line that the trainer logged on exit, or None if it logged none, as after SIGKILL."""
         return next((line for line in reversed(self.lines) if line.type == "end"), None)
 
     @property
@@ -205,7 +205,8 @@ class History:
         """Return one journal line for each committed step that contributed to the final model.
 
         A committed step is omitted if its result was lost and a later quorum repeated it. This happens when
-        the job resumes from a checkpoint. It also happens if all replicas that knew of the commit have died.
+        the job resumes from a checkpoint. It also happens if all replicas that had applied the step have
+        died.
         """
         found: list[Line] = []
         for line in sorted(self.commits_of_all, key=lambda line: (line.epoch, line.step)):

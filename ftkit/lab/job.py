@@ -156,12 +156,12 @@ class Setup:
     """
     groups: int = 3
     ranks: int | tuple[int, ...] = 1
-    """The number of ranks of every replica group, or a tuple with one number per group."""
+    """The number of ranks per replica group: one number for all groups, or a tuple with one per group."""
     min_replicas: int = 1
     max_restarts: int = -1
     restart_delay_s: float = 0.2
     standby: bool = False
-    """Whether the launchers keep a standby process for each rank."""
+    """Whether each launcher keeps a pre-started process per rank, to replace a failed rank quickly."""
     lease_ttl: int = 2
     timeout: float = 20.0
     settings: Mapping[str, object] = field(default_factory=dict)
@@ -252,7 +252,7 @@ class LocalJob:
         self.launches[name] = Launch(words, log=log, settings=settings, wrap=wrap)
 
     def look(self) -> list[Line]:
-        """Catch up with the running job, and return the log lines written since the last call.
+        """Read and return the log lines that the trainers have written since the last call.
 
         This call also undoes temporary faults whose time is up. It restarts any group that has exited
         cleanly.

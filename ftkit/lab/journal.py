@@ -67,15 +67,15 @@ class Line(msgspec.Struct, kw_only=True):
     kind: str = ""
     bytes: int = 0
     bytes_over_group: int = 0
-    """The bytes of a heal that came over the process group instead of HTTP."""
+    """How many bytes of the state this replica received over the process group instead of HTTP."""
     seconds: float = 0.0
     learnt: float = 0.0
-    """The number of optimizer steps that have gone into this replica's own model.
+    """The number of optimizer steps whose updates this replica's own model contains.
 
     Only LocalSGD and DiLoCo log this number. It includes steps that have not been shared with peers yet.
     """
     shared: float = 0.0
-    """The number of optimizer steps that have gone into the averaged model of all replicas.
+    """The number of optimizer steps whose updates the averaged model of all replicas contains.
 
     Only LocalSGD and DiLoCo log this number. `learnt - shared` is the number of steps not yet synchronized.
     """

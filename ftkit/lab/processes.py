@@ -52,7 +52,7 @@ def ranks_of(pid: int) -> list[int]:
 
 
 def _is_standby(pid: int) -> bool:
-    """Return whether a process is an idle standby: a spare that the launcher has not yet made a rank."""
+    """Return whether a process is an idle standby, which waits to replace a failed rank."""
     return "standby_rank" in " ".join(_texts(pid, "cmdline")) and Path(f"/proc/{pid}/fd/0").is_fifo()
 
 

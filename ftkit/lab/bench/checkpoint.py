@@ -62,7 +62,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _ratios(found: Row, share_mib: float) -> Row:
-    """Return ftkit's measurements as ratios to reference values. Lower is better.
+    """Return ftkit's checkpoint costs, each divided by a baseline. Lower is better.
 
     - The pause in training is divided by that of `dcp.async_save`.
     - The time until the checkpoint is on disk is divided by that of torch's fastest method.
@@ -100,7 +100,7 @@ def _run(module: str, **flags: object) -> Any:
 
 
 def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
-    """Run one job that saves checkpoints and two jobs that resume from them, and return the figures.
+    """Measure one ftkit job that saves checkpoints and two jobs that resume from them.
 
     Each figure is the worst value among the replicas. `resume_s` is measured with a single replica, to match
     torch's methods, which load in one process. `resume_all_s` is measured while all replicas read at once.

@@ -38,7 +38,7 @@ STEPS_PER_ROUND = 8
 """The job is killed after a random number of steps, from 1 up to this number."""
 STEP_S = 0.03
 TERMINATE_EVERY = 5
-"""How many kills with SIGKILL come between two runs that are stopped with SIGTERM instead."""
+"""After every this many SIGKILL rounds, the benchmark adds a round that stops the job with SIGTERM."""
 
 
 def _exit_with_parent() -> None:
@@ -78,7 +78,7 @@ def train(folder: Path, steps: int, pause_s: float, settings: dict[str, Any]) ->
 
 
 class Job:
-    """A job that is started again and again with one checkpoint directory."""
+    """A training job that is restarted many times, and resumes from the same checkpoint directory."""
 
     def __init__(self, folder: Path, steps: int) -> None:
         folder.mkdir()
@@ -146,7 +146,7 @@ class Job:
                     os.kill(process.pid, number)
 
     def wait(self, condition: Callable[[], bool], limit_s: float = PATIENCE_S) -> None:
-        """Wait for a condition. Raise `FtkitError` if a replica fails first, or after `limit_s`."""
+        """Wait for a condition. Raise `FtkitError` if a replica fails or `limit_s` seconds pass first."""
         until = time.monotonic() + limit_s
         while not condition():
             codes = [process.exitcode for process in self._processes]
@@ -165,7 +165,7 @@ class Job:
         return load_file(self._folder / "trainer-0.safetensors")
 
     def stored(self) -> tuple[int, set[str]]:
-        """Return the newest complete checkpoint's step, and the folders of any newer, incomplete ones."""
+        """Return the step of the newest complete checkpoint, and the folder names of newer partial ones."""
         checkpoints = CheckpointStore(self._directory).checkpoints()
         step, names = max((one.step for one in checkpoints), default=0), {one.name for one in checkpoints}
         found = [FOLDER.fullmatch(path.name) for path in self._directory.glob("*")]

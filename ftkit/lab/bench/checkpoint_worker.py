@@ -20,7 +20,7 @@ from ftkit.lab.bench.transfer_side import NUM_TENSORS, Spent, Stopwatch
 from ftkit.runtime.telemetry import TimelineEvent
 
 QUIET_STEPS = 3
-"""The number of steps between the end of one checkpoint and the request for the next."""
+"""How many training steps the benchmark runs after one checkpoint before it requests the next."""
 
 
 def _tensors(mib: int) -> dict[str, torch.Tensor]:
@@ -158,7 +158,7 @@ class Replica:
 
 
 def main() -> None:
-    """Print torch's figures, or write one replica's figures to a file."""
+    """Measure checkpoints with torch and print the results, or with ftkit and write them to a file."""
     args = read_flags()
     if args.kind == "torch":
         print(json.dumps(with_torch(args)))

@@ -1,4 +1,4 @@
-"""`ftkit bench goodput`: compare the useful throughput of ftkit, torchft and torchrun under the same kills.
+"""`ftkit bench goodput`: compare the throughput of ftkit, torchft and torchrun under the same kills.
 
 The systems run one after the other. Each system first trains without faults, which gives its undisturbed
 rate. It then trains under the schedule of kills. The package `comparison` holds the parts of the benchmark.
@@ -36,7 +36,7 @@ INSTALL = (
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run each system under the same schedule, and return one row of results per system."""
+    """Run ftkit, torchft and torchrun under the same kills, and return one row of results for each."""
     _check(args)
     schedule = draw(
         args.seed,
@@ -102,7 +102,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]:
-    """Return the results of a run, the results of each kill, and the curve of the lost seconds."""
+    """Return a run's overall results, its results per kill, and the curve of the training time lost."""
     timeline = Timeline(useful(run.commits), schedule.groups)
     since, until = run.schedule_since, run.schedule_since + schedule.seconds
     undisturbed, disturbed = timeline.usual_rate(run.undisturbed_since, since), timeline.rate(since, until)
@@ -181,7 +181,7 @@ def _versions() -> dict[str, str]:
 
 
 def _ftkit_loss_over(rows: list[Row]) -> dict[str, float]:
-    """Return the throughput that ftkit lost to the kills, divided by what each other system lost."""
+    """Return ftkit's loss of throughput divided by that of each other system. Below 1, ftkit lost less."""
     losses = {row["system"]: row["loss_percent"] for row in rows if "error" not in row}
     own = losses.pop("ftkit", None)
     return {name: round(own / loss, 2) for name, loss in losses.items() if own is not None and loss > 0}

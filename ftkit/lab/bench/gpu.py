@@ -44,7 +44,7 @@ NO_HARDWARE_ERROR = (
 
 
 class Variant(NamedTuple):
-    """The special setup that a fault needs in the benchmark's job. Faults with equal setups share one job."""
+    """The job options that a fault requires. Faults that require the same options share one job."""
 
     own_collective: bool = False
     over_sockets: bool = False
@@ -59,7 +59,7 @@ FAULTS: dict[str, tuple[Variant, Callable[[LocalJob], list[Row]]]] = {
     "network": (Variant(over_sockets=True), gpu_faults.network_error),
     "pg-heal": (Variant(transport="pg"), gpu_faults.heal_over_group),
 }
-"""Maps each value of `--faults` to the job that it needs and to the function that injects it."""
+"""Maps each value of `--faults` to the required job options and the function that injects the fault."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:

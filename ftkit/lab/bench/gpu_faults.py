@@ -25,7 +25,7 @@ def ask(job: LocalJob, name: str, request: str) -> float:
 
 
 def heal_of(job: LocalJob) -> tuple[Line, float]:
-    """Return the event of the victim's latest heal, and the rate of that heal in GB/s."""
+    """Return the log line and the speed in GB/s of the latest state transfer to the restarted replica."""
     heals = [line for line in job.history.lines(job.names[-1], "event") if line.kind == "healed"]
     if not heals:
         raise FtkitError("the restarted group received no state")
@@ -33,7 +33,7 @@ def heal_of(job: LocalJob) -> tuple[Line, float]:
 
 
 def planned_change(job: LocalJob) -> list[Row]:
-    """Let the victim leave and join again. Each pause is the longest step of the other replicas."""
+    """Let one replica leave gracefully and rejoin, and measure the others' longest step each time."""
     result = trial(job, job.names[-1], "leave")
     return [
         _row("planned leave", max(result["pause_s"]), result["failed_steps"]),
@@ -42,7 +42,7 @@ def planned_change(job: LocalJob) -> list[Row]:
 
 
 def death_in_init(job: LocalJob) -> list[Row]:
-    """Let a joining replica die while the communicator is being initialized."""
+    """Kill a joining replica while the NCCL or gloo process group is being initialized."""
     return [_joiner_dies(job, "init", "death during initialization")]
 
 
@@ -52,12 +52,12 @@ def death_before_first_bucket(job: LocalJob) -> list[Row]:
 
 
 def death_after_own_collective(job: LocalJob) -> list[Row]:
-    """Kill a joining replica before it sends gradients, in a script that has run its own NCCL collective."""
+    """Kill a joining replica before it sends gradients. The script has already called NCCL directly."""
     return [_joiner_dies(job, "first-bucket", "death before the first bucket, script has used NCCL")]
 
 
 def network_error(job: LocalJob) -> list[Row]:
-    """Break the victim's connections for gradients, without ending any process."""
+    """Break the TCP connections that carry one replica's gradients, without ending any process."""
     if not ask(job, job.names[-1], "network"):
         return [
             {"fault": "network error", "note": "not tested, because no TCP connection carries the gradients"}
@@ -67,7 +67,7 @@ def network_error(job: LocalJob) -> list[Row]:
 
 
 def heal_over_group(job: LocalJob) -> list[Row]:
-    """Restart the victim in a job with `transport="pg"`, and measure its heal."""
+    """Restart one replica, and measure how fast it receives the state with `transport="pg"`."""
     result = trial(job, job.names[-1], "kill")
     heal, rate = heal_of(job)
     if heal.bytes_over_group < heal.bytes:
@@ -91,7 +91,7 @@ def _joiner_dies(job: LocalJob, request: str, title: str) -> Row:
 
 
 def _recovery(job: LocalJob, title: str, failed_at: float, members: int) -> Row:
-    """Wait until `members` replicas train. The pause is the longest time without a commit after the fault."""
+    """Wait until `members` replicas train, and return the survivors' longest pause after the fault."""
     survivors = job.names[:-1]
     wait_commits(job, survivors, 3, failed_at + 0.5, members)
     after = [p for p in pauses(job.history) if p.replica in survivors and p.until > failed_at]

@@ -1,8 +1,8 @@
 """One rank of `ftkit bench gpu`, which trains until it is stopped and injects faults into itself on request.
 
 A request is an empty file `<replica id>.<request>` in the job's folder. Rank 0 of that replica deletes the
-file and acts. A process looks for "init" and "first-bucket" when it starts, and for "network" and "syncs"
-between its steps.
+file and acts. The requests "init" and "first-bucket" are read at startup. The requests "network" and "syncs"
+are read between steps.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _ARRIVE_S = 1.0
 """How many seconds a replica sleeps before it kills itself, so that its peers are already waiting for it."""
 
 _GRADIENT_BYTES = 2**15
-"""A connection that sends more bytes than this in one step carries gradients."""
+"""A TCP connection is assumed to carry gradients if it sends more than this many bytes in one step."""
 
 
 class Requests:
@@ -56,19 +56,19 @@ class Requests:
         write(self._journal / "chaos.jsonl", "fault", kind=kind, replica=self._replica, pid=os.getpid())
 
     def die(self, request: str) -> None:
-        """Log the request, and kill this process."""
+        """Log the requested fault in the journal, and kill this process."""
         self.log(request)
         os.kill(os.getpid(), signal.SIGKILL)
 
     def answer(self, name: str, number: float) -> None:
-        """Store a measured number for the benchmark."""
+        """Write the numeric answer to a request into a file that the benchmark reads."""
         path = self._journal.parent / f"{self._replica}.{name}.new"
         path.write_text(str(number))
         path.replace(path.with_suffix(".answer"))
 
 
 def die_in_init(requests: Requests) -> None:
-    """Die after all ranks have met, so that the peers are left inside the backend's initialization."""
+    """Make this process die after the rendezvous, while its peers are initializing the process group."""
     meet = Attempt.meet
 
     def patched(attempt: Attempt) -> None:
@@ -81,7 +81,10 @@ def die_in_init(requests: Requests) -> None:
 
 
 def die_before_first_bucket(requests: Requests) -> None:
-    """Die when the communicator exists, but before NCCL has connected the ranks for large collectives."""
+    """Make this process die just before its first all-reduce of gradients.
+
+    The NCCL communicator exists by then, but has not yet connected the ranks for large collectives.
+    """
     reduce = Connections.reduce
 
     def patched(connections: Connections, *args: Any, **options: Any) -> dist.Work:
@@ -113,7 +116,7 @@ def break_network(requests: Requests, step: Callable[[], None], device: torch.de
 
 
 def count_syncs(step: Callable[[], None]) -> float:
-    """Return the median number of host synchronizations in five steps."""
+    """Run five steps, and return the median number of times per step that the CPU waited for the GPU."""
     counts = []
     for _ in range(5):
         with counting_host_syncs() as found:

@@ -1,7 +1,8 @@
 """Count the calls that make the CPU wait for a GPU.
 
 `torch.cuda.set_sync_debug_mode` misses the waits for events, and an emulated GPU does not trigger it. This
-module watches the operators and torch's `synchronize` functions instead. It does not see a wait that polls.
+module watches the operators and torch's `synchronize` functions instead. It does not detect code that waits
+by polling the GPU.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 _READS = {"_local_scalar_dense", "equal", "is_nonzero", "nonzero", "masked_select", "bincount", "_unique2"}
-"""The operators that make the CPU wait, because it needs the value or the size of their result."""
+"""The operators that make the CPU wait for the GPU, because the CPU needs the result's value or size."""
 
 
 class _Operators(TorchDispatchMode):
@@ -40,7 +41,7 @@ class _Operators(TorchDispatchMode):
 
 @contextmanager
 def counting_host_syncs() -> Iterator[list[str]]:
-    """Return a list that receives the name of each synchronizing call within the block."""
+    """Yield a list that collects the name of each call in the block that makes the CPU wait for a GPU."""
     found: list[str] = []
 
     def counted(function: Callable[..., None]) -> Callable[..., None]:

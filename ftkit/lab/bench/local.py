@@ -2,7 +2,7 @@
 
 One replica group trains alone first, and then all groups train together. The groups are then killed one at a
 time, both between synchronization rounds and during a round. Byte counts come from the kernel and cover
-everything that a trainer sent over TCP, including its commit votes.
+everything that a trainer sent over TCP, including the small all-reduces that commit each round.
 
 With `--speeds`, the benchmark measures how much slow groups delay a fast group. With `--link`, it measures
 the cost of a slow network (see the module `far`).
@@ -159,8 +159,8 @@ class LocalTraining(LocalJob):
     def alone_and_together(self, first: str, progress: Progress) -> tuple[Cost, list[Cost]]:
         """Measure the time and network traffic per optimizer step, first for one group and then for all.
 
-        The replica group `first` starts alone, and the other groups join later. Return the cost for `first`
-        alone, and a list with the cost for each group in the full job.
+        The replica group `first` starts alone, and the other groups join later. The result is the cost for
+        `first` alone, and a list with each group's cost in the full job.
         """
         self.start_etcd()
         self.launch(first, self.etcd.urls)

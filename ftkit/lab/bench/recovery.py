@@ -1,4 +1,4 @@
-"""`ftkit bench recovery`: measure how long survivors pause when a group fails, and how fast it rejoins.
+"""`ftkit bench recovery`: measure how long a failed group stalls the others, and how fast it rejoins.
 
 The pause is the longest time between two committed steps around the failure. It includes the computation of
 the step itself. Each surviving group measures it on its own clock.

@@ -29,7 +29,7 @@ def launch(module: str, folder: Path, groups: int, ranks: int, /, *words: object
 
 
 def run_workers(module: str, groups: int, limit_s: float, ranks: int = 1, /, **flags: object) -> list[Any]:
-    """Run a worker on each rank, wait until all have exited, and return the results that they wrote."""
+    """Run one worker process per rank, wait until all have exited, and return their results."""
     flags = {"groups": groups, "port": free_ports(1)[0], **flags}
     with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
         with launch(module, Path(name), groups, ranks, **flags) as workers:

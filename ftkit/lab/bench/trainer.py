@@ -28,8 +28,8 @@ WARM_UP = 10
 def open_journal(folder: str, manager: ftkit.Manager) -> Callable[..., None]:
     """Start this replica's JSON log, and return a function that appends a line to the log.
 
-    The first line is dated back to the creation of the process. Measured restart times therefore include
-    importing torch.
+    The first line's timestamp is the time at which the process was created. Measured restart times therefore
+    include importing torch.
     """
     path = Path(folder, f"{manager.replica_id}.0.jsonl")
     ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
@@ -58,8 +58,9 @@ class Net(nn.Sequential):
 def place(device: str, number: int, total: int) -> torch.device:
     """Choose the device for the global rank `number`, out of `total` ranks.
 
-    GPUs are assigned round-robin, so ranks may have to share a GPU. NCCL normally rejects that. Each rank
-    then gets its own `NCCL_HOSTID`, so that the ranks appear to be on different hosts.
+    GPUs are assigned round-robin, so ranks may have to share a GPU. NCCL rejects two ranks of one host on the
+    same GPU. If GPUs are shared, each rank therefore gets its own `NCCL_HOSTID`, and appears to be on a
+    separate host.
     """
     if device == "cpu":
         return torch.device("cpu")

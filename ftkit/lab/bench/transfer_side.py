@@ -88,7 +88,7 @@ def _end_with_parent() -> None:
 
 
 class Holder:
-    """The tensors of the benchmark's sender or receiver, with methods to publish or receive them."""
+    """The tensors of the benchmark's sender or receiver, with methods to serve or download them."""
 
     def __init__(self, size: int, *, source: bool) -> None:
         torch.set_num_threads(1)
@@ -105,18 +105,18 @@ class Holder:
         return hasher.hexdigest()
 
     def open(self, method: str, version: str) -> tuple[str, Spent]:
-        """Publish the tensors. Return the address to fetch from, and the time and memory used."""
+        """Start serving the tensors. Return the address to fetch from, and the time and memory used."""
         offer, _ = way(method)
         self._watch = Stopwatch()
         return self._offered.enter_context(offer(self._state, version)), self._watch.read()
 
     def close(self) -> Spent:
-        """Stop publishing the tensors, and return the time and memory used since `open`."""
+        """Stop serving the tensors, and return the time and memory used since `open`."""
         self._offered.close()
         return self._watch.read()
 
     def receive(self, method: str, version: str, address: str) -> Spent:
-        """Receive the state, and return the resources that this used."""
+        """Receive the state, and return the time and memory that the transfer used."""
         _, fetch = way(method)
         for tensor in self._state.values():
             tensor.zero_()
@@ -138,7 +138,7 @@ class Side(BaseManager):
     """
 
     hold: Any
-    """A method that creates a `Holder` in the process and returns a proxy for it."""
+    """A method that creates a `Holder` of tensors in the child process, and returns a proxy for it."""
 
     def start(self, initializer: Any = None, initargs: Any = ()) -> None:
         """Start the process."""

@@ -1,7 +1,7 @@
 """The transfer methods that `ftkit bench transfer` compares: raw sockets, ftkit's and torchft's.
 
-Each method is a pair of functions. `offer(state, version)` is a context manager on the source that yields an
-address for the receiver. `fetch(address, state, version)` receives into the receiver's tensors.
+Each method is a pair of functions. The sender enters the context manager `offer(state, version)`, which
+yields an address for the receiver. `fetch(address, state, version)` receives into the receiver's tensors.
 """
 
 from __future__ import annotations

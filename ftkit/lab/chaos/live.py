@@ -34,7 +34,7 @@ STEADY_S = 1.0
 Most faults wait for that recovery before they are injected.
 """
 PENDING_S = 30.0
-"""How many seconds other kinds of faults wait for a requested fault that has not happened yet.
+"""How many seconds a trainer has to inject a requested fault before another kind of fault may cancel it.
 
 A requested fault happens only when the trainer reaches a given phase, such as saving a checkpoint.
 """
@@ -72,7 +72,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def holding(self) -> set[str]:
-        """The ids of the replicas in the quorum that are known to have the latest training state.
+        """The ids of the quorum's replicas that are known to have the latest training state.
 
         Such a replica either had the latest state when the quorum formed, or has committed a step since then.
         """
@@ -147,7 +147,7 @@ def why_not(member: Record, job: str) -> str:
 
 
 class _Request(NamedTuple):
-    """A fault that a trainer has been asked to inject into itself."""
+    """A pending request for a trainer to inject a fault into itself."""
 
     fault: Fault
     orders: Orders
@@ -178,12 +178,15 @@ class Live:
     roster: Roster = field(default_factory=Roster)
     lasting: Lasting = field(default_factory=Lasting)
     trouble: str = ""
-    """An error description for the `Breakable` interface.
+    """Always empty. The `Breakable` interface requires this field, which describes a failure of the job.
 
-    It is always empty, because the program that started the job is responsible for the job's failures.
+    Here, the program that started the job is responsible for the job's failures.
     """
     withdrawn: list[Fault] = field(default_factory=list)
-    """The requested faults that never happened, because the trainer did not reach their phase in time."""
+    """The faults that were requested from a trainer but never happened.
+
+    For example, the trainer did not reach the requested phase of a step in time.
+    """
     _settled: tuple[int, float] = (0, 0.0)
     _requests: dict[str, _Request] = field(default_factory=dict)
     """The faults that trainers were asked to inject into themselves, by replica id.

@@ -17,7 +17,7 @@ UNITS = {"descriptors": "descriptors", "threads": "threads", "rss_kib": "KiB"}
 
 
 class ChaosReport(msgspec.Struct, kw_only=True):
-    """The outcome of a run."""
+    """The outcome of a training run with randomly injected faults."""
 
     ok: bool
     seed: int

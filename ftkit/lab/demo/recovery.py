@@ -33,7 +33,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Return(msgspec.Struct, frozen=True, kw_only=True):
-    """The timeline of how a killed or frozen replica rejoined the job.
+    """The timeline of a replica's return to the job after it was killed or frozen.
 
     Times are in milliseconds. For a killed replica, they count from the kill. For a frozen replica, they
     count from the SIGCONT that resumed it.
@@ -41,7 +41,7 @@ class Return(msgspec.Struct, frozen=True, kw_only=True):
 
     epoch: int
     started_ms: float | None
-    """The time at which the victim's new process was ready to join (after a SIGKILL)."""
+    """When the killed replica's new process was ready to join, in milliseconds since the SIGKILL."""
     healing_ms: float | None
     healed_ms: float | None
     first_commit_ms: float

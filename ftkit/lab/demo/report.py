@@ -1,4 +1,4 @@
-"""Build the result of the demo: a struct for programs, and text and a chart for people."""
+"""Build the result of the demo as a struct for JSON output, a text report and a chart."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def usual_step_s(history: History) -> float | None:
 def make_report(
     job: ShownJob, *, seed: int, seconds: float, beside: Sequence[tuple[int, float]] = ()
 ) -> DemoReport:
-    """Measure the cost of each fault, check the claims, write the charts, and return the report."""
+    """Measure the cost of each fault, run the final checks, write the charts, and return the report."""
     history, picture = job.history, job.setup.folder / "pace-light.svg"
     resume = None if job.all_killed_at is None else measure_resume(history, job.all_killed_at)
     until = math.inf if resume is None else resume.at

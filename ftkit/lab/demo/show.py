@@ -49,7 +49,7 @@ def stage(
 
 
 class ShownJob(LocalJob):
-    """A local job that shows its events on a display."""
+    """A local job whose events, such as faults and new quorums, are shown in the terminal."""
 
     def __init__(self, setup: Setup, display: Display) -> None:
         super().__init__(setup)

@@ -56,7 +56,7 @@ class Saboteur:
     """
 
     def __init__(self, orders: Orders, replica: str, journal: Path | None) -> None:
-        """Create an injector that logs each fault to `journal`, for the history checker."""
+        """Create a fault injector. It logs each fault to `journal`, where `ftkit verify` finds it."""
         self._orders = orders
         self._replica = replica
         self._journal = journal

@@ -124,7 +124,7 @@ TAKES_TWO = ("kill-in-reform", "kill-in-closing", "kill-source")
 These faults need a job of at least three groups, so that one group survives with the training state.
 """
 LOCAL = ("kill-in-snapshot", "kill-in-round", "kill-in-merge")
-"""The faults that hit the synchronization of LocalSGD or DiLoCo, and so need such a job."""
+"""The faults that occur during a synchronization of LocalSGD or DiLoCo. Other jobs cannot have them."""
 HANGS = tuple(name for name in TABLE if name.startswith("hang-"))
 """The fault kinds that make a trainer hang.
 

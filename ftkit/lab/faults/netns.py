@@ -49,7 +49,7 @@ A packet that would wait longer is dropped, just as a router drops packets when 
 
 
 def missing() -> str:
-    """Return the reason why hosts cannot be simulated here, or an empty string if they can."""
+    """Return why this machine cannot simulate hosts with network namespaces, or "" if it can."""
     if sys.platform != "linux":
         return "network namespaces are available only on Linux"
     if shutil.which("ip") is None:

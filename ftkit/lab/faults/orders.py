@@ -73,7 +73,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     lasting: float = 0.0
     """The number of seconds for which the trainer holds the GIL or hangs. For a hang, 0 means forever."""
     journal: str = ""
-    """The file in which the trainer logs the fault, instead of its usual one."""
+    """The file in which the trainer logs this fault. If empty, the trainer uses its default journal."""
 
     def __post_init__(self) -> None:
         """Reject an unknown action or phase."""
@@ -89,7 +89,7 @@ class Orders:
 
     @classmethod
     def of_process(cls, pid: int) -> Orders | None:
-        """Return the folder in which a local process reads fault requests, or None if it reads none."""
+        """Return the folder from which the process `pid` reads fault requests, or None if it has none."""
         with contextlib.suppress(OSError):
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(OSError):
@@ -115,9 +115,9 @@ class Orders:
         new.replace(self._path(replica))
 
     def take(self, replica: str, phase: str) -> Order | None:
-        """Claim and return the fault that was requested for this replica and phase, or return None.
+        """Take and return the fault request for this replica and phase, or return None if there is none.
 
-        Claiming renames the request file, so that only one rank gets the fault. That rank must call `done`
+        This method renames the request file, so that only one rank gets the fault. That rank must call `done`
         when it injects the fault.
         """
         if not os.access(f"{self._folder}/{replica}.order", os.F_OK):
@@ -132,14 +132,14 @@ class Orders:
         return None
 
     def done(self, replica: str) -> None:
-        """Delete the request file that `take` has claimed, so that the fault no longer counts as pending.
+        """Delete the request file that `take` has renamed, so that the fault no longer counts as pending.
 
         Call this just before injecting the fault, because the fault may kill the process.
         """
         self._path(replica, "taken").unlink(missing_ok=True)
 
     def withdraw(self, replica: str) -> bool:
-        """Delete a request that no trainer has claimed yet. Return whether there was one."""
+        """Delete a fault request that no trainer has taken yet. Return whether there was one."""
         try:
             self._path(replica).unlink()
         except FileNotFoundError:

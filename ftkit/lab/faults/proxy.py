@@ -119,8 +119,8 @@ class Proxy:
     def strike(self, kind: str, chance: float, lease_ttl: float) -> Undo | None:
         """Inject a network fault, such as "net-delay", into the proxied connections.
 
-        Return a function that restores normal traffic. "net-reset" leaves nothing to restore, so it returns
-        None.
+        Return a function that restores normal traffic. For "net-reset", the result is None, because a reset
+        needs no repair.
         """
         if kind == "net-reset":
             self.reset()

@@ -80,7 +80,7 @@ class Servers(EtcdCluster):
     def strike(self, kind: str, chance: float, replica_id: str = "") -> Undo | None:
         """Inject a fault into etcd, such as killing a server or revoking a lease.
 
-        Return a function that repairs the fault. Return None if the fault needs no repair.
+        Return a function that repairs the fault, or None if the fault needs no repair.
         """
         if TABLE[kind].lasts == OUTAGE or kind == "etcd-freeze":
             victims = self._victims(kind, chance)
@@ -174,7 +174,7 @@ def revoke(etcd: Etcd, member: str) -> None:
 
 
 def impossible(kind: str, *, num: int, auth: bool) -> str:
-    """Explain why this etcd setup cannot have the fault `kind`. Return "" if the fault is possible.
+    """Return why the fault `kind` is impossible with this etcd setup, or "" if it is possible.
 
     `num` is the number of servers, and `auth` says whether authentication is on. For example,
     "etcd-lose-leader" needs three servers.

@@ -100,8 +100,8 @@ def run_faults(
 ) -> tuple[list[Strike], int]:
     """Inject each planned fault as soon as its time has come and the job is ready for it.
 
-    Return when all faults are over, or after `seconds`. The result is the list of injected faults and the
-    number of faults that were not injected.
+    The run ends when all faults are over, or after `seconds`. The result is the list of injected faults and
+    the number of faults that were not injected.
     """
     strikes: list[Strike] = []
     todo = list(faults)

@@ -20,7 +20,7 @@ class Judgement(msgspec.Struct, frozen=True, kw_only=True):
     """Whether at least one step was committed and no check failed."""
     num_violations: int
     steps: int
-    """The number of training steps that went into the final model.
+    """The number of training steps whose updates the final model contains.
 
     Steps whose result was lost, for example by resuming from a checkpoint, are not counted. See
     `History.lineage`.

@@ -8,7 +8,7 @@ from ftkit.lab.journal import Line
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """One violated guarantee, and the journal line that shows the violation."""
+    """A violation of one of ftkit's guarantees, and the journal line that shows it."""
 
     where: str
     text: str

@@ -178,8 +178,8 @@ def no_superseded_commit(history: History) -> Outcome:
     The check compares step numbers, so it needs no clock. If a quorum's last step is N, the next quorum must
     start at one of these steps:
 
-    * Step N + 1, which is the normal case. All members vote on step N before any of them changes quorum.
-    * Step N, if all members that saw the result of that vote have died.
+    * Step N + 1, which is the normal case. All members finish step N before any changes quorum.
+    * Step N, if all members that knew that step N had succeeded have died.
     * An earlier step, only if the job has resumed from a checkpoint.
     """
     check = Check("nobody commits in a superseded quorum")

@@ -1,4 +1,4 @@
-"""Check that trainers survived the faults of their peers, and measure how long they waited.
+"""Check that trainers survived the faults of their peers, and measure how long training paused.
 
 These are pure functions of the history. Clocks of different hosts are never compared.
 """
@@ -156,9 +156,9 @@ def pauses(history: History) -> list[Pause]:
 
 
 def _stops(history: History) -> list[tuple[Life, float, float]]:
-    """Find out when processes were frozen by SIGSTOP.
+    """Return the periods in which processes were frozen by SIGSTOP, as (process, start, end).
 
-    Return a list of (process, start time, end time). The end time is infinite if no SIGCONT followed.
+    The end time is infinite if no SIGCONT followed.
     """
     found, since = [], dict[Life, float]()
     for fault in history.faults:

@@ -1,7 +1,7 @@
-"""Compute the useful throughput of a run from the steps that its replicas have logged.
+"""Compute a run's throughput from its logs, counting only the steps that were not rolled back.
 
-The functions are the same for every system. A step is useful if the final model contains its update. A batch
-is the work of one replica in one step.
+This module calls those steps "useful". The same functions evaluate ftkit, torchft and torchrun. A batch is
+the work of one replica in one step.
 """
 
 from __future__ import annotations
@@ -49,24 +49,27 @@ def useful(commits: Iterable[Commit]) -> list[Commit]:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """The useful steps of a run with `groups` replicas."""
+    """The steps of a run that were not rolled back. `groups` is the job's full number of replicas."""
 
     steps: Sequence[Commit]
     groups: int
 
     def batches_until(self, times: Sequence[float]) -> list[float]:
-        """Return the number of useful batches up to each time. A step in progress counts in part."""
+        """Return how many batches the job had trained on by each of the given times.
+
+        Steps that were rolled back do not count. A step in progress counts as a fraction.
+        """
         totals = list(itertools.accumulate(step.batches for step in self.steps))
         found: list[float] = np.interp(times, [step.monotonic for step in self.steps], totals).tolist()
         return found
 
     def rate(self, since: float, until: float) -> float:
-        """Return the useful batches per second between two times."""
+        """Return the batches per second between two times, without the steps that were rolled back."""
         first, last = self.batches_until([since, until])
         return (last - first) / (until - since)
 
     def usual_rate(self, since: float, until: float) -> float:
-        """Return the typical number of useful batches per second between two times.
+        """Return the typical throughput between two times, in batches per second.
 
         The result is the median over overlapping windows, each a fifth of the period long. Random delays
         would lower a mean, and a lower baseline would make the faults look cheaper.
@@ -76,7 +79,7 @@ class Timeline:
         return statistics.median(self.rate(start, start + window_s) for start in starts)
 
     def lost_s(self, times: Sequence[float], undisturbed: float) -> list[float]:
-        """Return, for each given time, how many seconds of training the run has lost since the first of them.
+        """Return how many seconds of training the run has lost between `times[0]` and each of `times`.
 
         `undisturbed` is the number of batches per second without faults.
         """
@@ -88,14 +91,17 @@ class Timeline:
         return sum(self.groups - step.batches for step in self.steps if since < step.monotonic <= until)
 
     def longest_pause_s(self, since: float, until: float) -> float:
-        """Return the longest gap between useful steps, among the gaps that overlap the given period."""
+        """Return the longest pause in training that overlaps the period from `since` to `until`.
+
+        Time spent on steps that were later rolled back counts as part of a pause.
+        """
         times = [step.monotonic for step in self.steps]
         gaps = itertools.pairwise([min(since, times[0]), *times, max(until, times[-1])])
         return max(end - start for start, end in gaps if end > since and start < until)
 
 
 def back_after_s(commits: Sequence[Commit], victim: int, killed_at: float, groups: int) -> float | None:
-    """Return the time from a kill until the victim's new process commits a step with all replicas.
+    """Return the seconds from a kill until the restarted replica commits a step with all other replicas.
 
     The result is None if that never happens.
     """

@@ -1,6 +1,6 @@
 """Serve torchft's lighthouse or torchrun's rendezvous store until this process is killed.
 
-Like ftkit's etcd, the coordinator runs in a process that the schedule never kills.
+The benchmark kills only replicas. It never kills this server, just as it never kills ftkit's etcd.
 """
 
 from __future__ import annotations

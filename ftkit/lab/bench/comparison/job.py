@@ -1,4 +1,4 @@
-"""Run one system's replicas on this machine, and kill them according to a schedule."""
+"""Run the replicas of ftkit, torchft or torchrun on this machine, and kill them at planned times."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from ftkit.launcher.guardian import Guardian, kill, processes
 WARM_UP_S = 2.0
 """The seconds between the end of the startup and the start of the measurement."""
 _PREPARE_S = 0.2
-"""How many seconds before a kill the victim's processes are looked up."""
+"""How many seconds before a planned kill the benchmark looks up the pids to kill."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """The record of one system's run. The times are values of `time.monotonic()`."""
+    """The commits and kills of one benchmark run. The times are values of `time.monotonic()`."""
 
     commits: Sequence[Commit]
     undisturbed_since: float
     schedule_since: float
-    """The end of the undisturbed period and the start of the schedule."""
+    """The time at which the fault-free period ended and the period with kills began."""
     killed_at: Sequence[float]
 
 
@@ -73,7 +73,7 @@ class Host:
             raise FtkitError(f"{self.folder.name} exited with code {self.process.returncode}: {self.tail()}")
 
     def tail(self) -> str:
-        """Return the last lines of the output."""
+        """Return the last lines that this host's processes have printed."""
         return "\n".join((self.folder / "log").read_text(errors="replace").splitlines()[-15:])
 
     def end(self) -> None:
@@ -87,7 +87,7 @@ class Host:
 
 
 class Job:
-    """The running replicas of one system."""
+    """The running replicas of one of the compared systems: ftkit, torchft or torchrun."""
 
     def __init__(
         self, replicas: Sequence[Host], coordinator: Host | None, journal: Path, has_standby: bool
@@ -96,7 +96,7 @@ class Job:
         self._has_standby = has_standby
 
     def measure(self, schedule: Schedule, failure: str, undisturbed_s: float, progress: Progress) -> Run:
-        """Let the job train without faults for `undisturbed_s` seconds, and then apply the schedule."""
+        """Let the job train without faults for `undisturbed_s` seconds, and then make the planned kills."""
         self._wait(
             lambda: any(c.batches == schedule.groups for c in self._commits()), "a step of all replicas"
         )
@@ -123,7 +123,7 @@ class Job:
         )
 
     def _kill(self, victim: int, at: float, failure: str) -> float:
-        """Kill a replica at the time `at`, prevent its restart, and return the actual time of the kill."""
+        """Kill a replica at the time `at`, and return the actual time. The caller lets it restart later."""
         self._check()
         host = self._replicas[victim]
         pids = set(host.pids())
@@ -145,7 +145,7 @@ class Job:
         return read_commits(self._journal)
 
     def _are_standbys_ready(self) -> bool:
-        """Return whether all standby processes have started their sidecar, which shows they are ready."""
+        """Return whether every standby process is ready. A standby is ready once its keeper is running."""
         keepers = set(processes("cmdline", "ftkit.keeper"))
         return all(len(keepers.intersection(host.pids())) >= 2 for host in self._replicas)
 
@@ -164,7 +164,10 @@ class Job:
 
 @contextlib.contextmanager
 def started(system: System, port: int, groups: int, workload: Row) -> Iterator[Job]:
-    """Start a system's coordinator and replicas. They are killed on exit, even if this process is killed."""
+    """Start a system's coordination server and replicas for the duration of the `with` block.
+
+    They are also killed if this process is killed.
+    """
     folder = Path(tempfile.mkdtemp(prefix="ftkit-bench-"))
     with Guardian(str(folder), environment({})), contextlib.ExitStack() as stack:
 

@@ -1,4 +1,4 @@
-"""Draw the training time that each system has lost over the course of the schedule, as an SVG chart."""
+"""Draw an SVG chart of the training time that ftkit, torchft and torchrun lose to the same kills."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ COLOURS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Curve:
-    """The losses of one system."""
+    """One line of the chart: the training time that one system, such as torchft, has lost to kills."""
 
     system: str
     label: str
     lost_s: Sequence[float]
-    """The seconds lost so far, at evenly spaced times from the start to the end of the schedule."""
+    """The training seconds lost so far, sampled at even intervals over the period with kills."""
 
 
 def _tick(extent: float, most_ticks: int) -> int:
@@ -40,7 +40,7 @@ def _tick(extent: float, most_ticks: int) -> int:
 
 
 def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
-    """Return the chart, in which each line is labelled with its system's share of useful throughput."""
+    """Return the SVG chart. Each label gives a system's throughput relative to its fault-free rate."""
     most = max(1.0, *(max(curve.lost_s) for curve in curves))
 
     def x(seconds: float) -> float:

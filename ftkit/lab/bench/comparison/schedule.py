@@ -1,4 +1,4 @@
-"""Choose the times and the victims of the kills from a seed."""
+"""Use a random seed to choose which replicas the benchmark kills, and when."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import random
 from dataclasses import dataclass
 
 KILL_WITHIN = (0.1, 0.25)
-"""The earliest and the latest time of a kill, as fractions of its interval.
+"""The earliest and the latest time of a kill, as fractions of an interval of `every_s` seconds.
 
-The rest of the interval is left for the recovery.
+Each interval has one kill. The rest of the interval is left for the recovery.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """The kill of the replica with index `victim`, `at_s` seconds after the start of the schedule."""
+    """A planned kill of replica number `victim`, `at_s` seconds after the start of the schedule."""
 
     at_s: float
     victim: int
@@ -22,12 +22,12 @@ class Kill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """The faults that every system is measured with. Each interval of `every_s` seconds has one kill."""
+    """The planned kills, which are the same for every compared system. There is one per `every_s` seconds."""
 
     groups: int
     every_s: float
     return_after_s: float
-    """The time from a kill until the victim may be restarted."""
+    """How many seconds a killed replica must stay down before it may restart."""
     kills: tuple[Kill, ...]
 
     @property
@@ -37,7 +37,7 @@ class Schedule:
 
     @property
     def unavoidable_loss(self) -> float:
-        """The fraction of all replicas' time during which a replica is not allowed to run."""
+        """The fraction of replica time that any system must lose, because killed replicas are kept down."""
         return self.return_after_s / (self.every_s * self.groups)
 
 

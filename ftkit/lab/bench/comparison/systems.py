@@ -1,4 +1,4 @@
-"""The command lines and the settings of the systems that are compared.
+"""The command lines and settings with which the benchmark runs ftkit, torchft and torchrun.
 
 Each replica has a supervisor, `ftkit launch` or torchrun, which restarts the replica's training process.
 """
@@ -52,20 +52,23 @@ _HERE = Path(__file__).parent
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """One way to run the benchmark's job."""
+    """How to run the benchmark's job with one of the compared systems: ftkit, torchft or torchrun."""
 
     label: str
     settings: Row
     """Everything that differs from the system's defaults, for the report."""
     coordinator: Sequence[str] | None
-    """The command line of the coordinator, or None for etcd."""
+    """The command line of the server that coordinates the replicas, or None if that server is etcd."""
     replica: Callable[[int, Row], Sequence[str]]
-    """A function from a replica's index and the workload's flags to the command line of its supervisor."""
+    """A function that returns the command line of one replica's launcher (`ftkit launch` or torchrun).
+
+    Its arguments are the replica's index and the flags of the training script.
+    """
     has_standby: bool = False
 
 
 def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
-    """Describe ftkit, with each replica under its own `ftkit launch`."""
+    """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`."""
     flags = ["--restart-delay=0", "--max-restarts=-1"]
     flags += [f"--{name.replace('_', '-')}={value}" for name, value in FTKIT.items()]
     flags += [f"--standby={__package__}.workload,ftkit.data.loader"] if standby else []
@@ -86,7 +89,7 @@ def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
 
 
 def torchft(schedule: Schedule, port: int, *, preloaded: bool) -> System:
-    """Describe torchft, with each replica under its own torchrun agent.
+    """Return the configuration for torchft. Each replica runs under its own torchrun agent.
 
     Without `preloaded`, each restart is a new Python process, as with torchrun's default flags.
     """
@@ -107,7 +110,7 @@ def torchft(schedule: Schedule, port: int, *, preloaded: bool) -> System:
 
 
 def torchrun(schedule: Schedule, port: int, *, period_ms: float) -> System:
-    """Describe torch's DDP with checkpoints, with each replica as one node of an elastic torchrun job."""
+    """Return the configuration for DDP with checkpoints. Each replica is a node of one torchrun job."""
     shrinks = schedule.return_after_s > SHRINK_AFTER_S
     least, rendezvous = (schedule.groups - 1, SHRINKING) if shrinks else (schedule.groups, WAITING)
     flags = [

@@ -16,7 +16,7 @@ from ftkit.lab.bench.comparison.workload import Workload
 
 
 def save(state: dict[str, Any], path: Path) -> None:
-    """Replace the checkpoint atomically, without waiting for the disk."""
+    """Replace the checkpoint file atomically, without an fsync."""
     torch.save(state, path.with_suffix(".new"))
     path.with_suffix(".new").replace(path)
 

@@ -1,10 +1,11 @@
-"""The model, the data and the training step that all systems share.
+"""The model, the data and the training step that the benchmark uses for ftkit, torchft and torchrun.
 
 The computation is real, but a sleep pads each step to a fixed period. Each replica therefore behaves as if it
 had a device of its own. It does not become faster while another replica is dead, and it does not become
 slower while another process imports torch.
 
-This module imports almost nothing of ftkit, because its imports count towards the other systems' restarts.
+This module imports almost nothing of ftkit, because those imports would slow down the restarts of torchft and
+torchrun.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 TEXT_BYTES = 500_000
 COMPUTE_SHARE = 0.7
-"""The fraction of each step's fixed duration to which the forward and backward passes are padded.
+"""The fraction of a step's fixed duration that the forward and backward passes fill, padded by a sleep.
 
 The rest is available for averaging the gradients, the commit and the update. If these need more time, the
 step takes longer.
@@ -32,7 +33,7 @@ step takes longer.
 
 
 def end_of_backward(started: float, previous_end: float, period_s: float) -> float:
-    """Return the time at which a step's backward pass may end, given the start of its forward pass."""
+    """Return the time until which a step's backward pass is padded, given when its forward pass began."""
     return max(started + COMPUTE_SHARE * period_s, previous_end + period_s)
 
 
@@ -51,7 +52,7 @@ class Workload:
         self.model.bytes.register_forward_hook(self._pad)
 
     def _pad(self, _module: nn.Module, _inputs: object, embedded: torch.Tensor) -> None:
-        """Delay the end of the backward pass. The embedding runs first, so its gradient is computed last."""
+        """Pad the backward pass with a sleep at the embedding, whose gradient is computed last."""
         end = self._end = end_of_backward(time.monotonic(), self._end, self.flags["period_ms"] / 1e3)
         embedded.register_hook(lambda _: time.sleep(max(0.0, end - time.monotonic())))  # type: ignore[no-untyped-call]
 
@@ -63,7 +64,7 @@ class Workload:
             yield from loader
 
     def train(self, model: nn.Module, optimizer: Any, batch: torch.Tensor) -> float:
-        """Run one step with a system's wrappers of the model and the optimizer, and return the loss."""
+        """Run one step and return the loss. The model and optimizer may be wrapped, for example by DDP."""
         optimizer.zero_grad()
         loss = model(batch)
         loss.backward()
