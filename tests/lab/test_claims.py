@@ -72,9 +72,9 @@ def test_only_the_samples_of_members_that_committed_a_step_count() -> None:
 @pytest.mark.parametrize(
     ("history", "words"),
     [
-        (job(), "never: ["),
+        (job(), "too rarely: ["),
         (job(repeat=2, holes=((10, 12),)), "too often: ["),
-        (job(skip=True, holes=((10, 12),)), "b drew nothing for step 1"),
+        (job(skip=True, holes=((10, 12),)), "b logged no samples for step 1"),
         (History([start("a", 0.0)]), "no samples are logged"),
     ],
 )

@@ -145,17 +145,21 @@ def a_lonely_commit(files: Files) -> None:
 SEEDED = [
     (other_bits, "one state per version", "version 1-2 has 2 different states"),
     (other_bits_at_the_end, "one state per version", "version 3-4 has 2 different states"),
-    (a_step_skipped, "committed steps rise by one", "a.0.jsonl:7: a (pid 1) commits step 3 after 1"),
+    (
+        a_step_skipped,
+        "committed steps rise by one",
+        "a.0.jsonl:7: a (pid 1) commits step 3 directly after step 1",
+    ),
     (a_step_repeated, "committed steps rise by one", "commits step 2 after 2"),
     (a_heal_forgotten, "committed steps rise by one", "commits step 4 after 1"),
     (a_version_of_another_step, "committed steps rise by one", "leads to version 1-3"),
     (a_hole_in_the_lineage, "committed steps rise by one", "nobody committed a step between 1 and 3"),
-    (a_quorum_that_falls, "quorums only rise", "a (pid 1) is in quorum 1 after 2"),
-    (a_successor_in_the_same_quorum, "quorums only rise", "so did its predecessor (b.0.jsonl:6)"),
+    (a_quorum_that_falls, "quorums only rise", "a (pid 1) went back to quorum 1 after quorum 2"),
+    (a_successor_in_the_same_quorum, "quorums only rise", "or a later one (b.0.jsonl:6)"),
     (
         two_lists_of_members,
         "one list of members per quorum",
-        "quorum 1 has members b, c; a, b at a.0.jsonl:3",
+        "quorum 1 has members b, c here, but a, b at a.0.jsonl:3",
     ),
     (a_commit_of_a_stranger, "one list of members per quorum", "without being a member"),
     (
@@ -168,8 +172,12 @@ SEEDED = [
         "each sample once per data epoch",
         "uses sample 0 again (use 2), first used at a.0.jsonl:2",
     ),
-    (a_sample_lost, "each sample once per data epoch", "used 13 samples, but its data position implies 14"),
-    (nothing_drawn, "each sample once per data epoch", "b drew nothing for step 2"),
+    (
+        a_sample_lost,
+        "each sample once per data epoch",
+        "used 13 samples, but the data loader's position implies 14",
+    ),
+    (nothing_drawn, "each sample once per data epoch", "b logged no samples for step 2"),
     (an_error_at_the_end, "survivors never end with an error", "ended with StepFailed('b: gave up')"),
     (
         a_death_that_nobody_ordered,
@@ -283,7 +291,7 @@ def test_another_pass_over_the_data_may_use_each_sample_again() -> None:
     verdict = judge(history_of({"a.0.jsonl": rows}))
     assert not broken(verdict), as_text(verdict)
     find({"a": rows}, drawn("a", 4))["samples"] = [2, 3]
-    assert "after 2 full epochs, 2 uses are missing and 2 too many" in as_text(
+    assert "after 2 full epochs, 2 uses are missing and 2 are extra" in as_text(
         judge(history_of({"a.0.jsonl": rows}))
     )
 

@@ -145,7 +145,7 @@ def too_slow(rows: list[Row], groups: int, period_ms: float) -> str:
         return ""
     return (
         f"the steps of {', '.join(slow)} took over 1% longer than {period_ms:g} ms without faults, so the "
-        "shares depend on the CPU load; use an idle machine or raise --period-ms"
+        "results depend on the CPU load; use an idle machine or raise --period-ms"
     )
 
 
@@ -159,8 +159,8 @@ def _check(args: Namespace) -> None:
     longest = args.kill_every * (1 - KILL_WITHIN[1])
     if not 0 <= args.return_after <= longest:
         raise ConfigError(
-            f"--return-after {args.return_after:g}: must be between 0 and {longest:g}, so that each victim "
-            f"returns within its interval of --kill-every {args.kill_every:g}"
+            f"--return-after {args.return_after:g}: must be between 0 and {longest:g}, so that each killed "
+            f"replica returns before the next kill with --kill-every {args.kill_every:g}"
         )
     if args.plot and (args.plot.suffix != ".svg" or not os.access(args.plot.parent, os.W_OK)):
         raise ConfigError(f"--plot {args.plot}: must be an .svg file in a folder that exists and is writable")

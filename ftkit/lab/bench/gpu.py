@@ -70,7 +70,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
     """
     device, groups, steps = args.device, args.groups, args.steps
     if groups > 4 or steps < 2:
-        raise ConfigError("ftkit bench gpu takes 2 to 4 --groups, and at least 2 --steps")
+        raise ConfigError("--groups must be between 2 and 4, and --steps must be at least 2")
     faults = _chosen_faults(args.faults)
     models = [args.model.upper()] if args.model else [*RANKS]
     state_mib = args.state_mib or (4 if device == "cpu" else 1024)
@@ -97,9 +97,9 @@ def measure(args: Namespace, progress: Progress) -> Row:
             progress(f"{name}: {text}")
 
         try:
-            tell("plain torch")
+            tell("timing plain torch")
             row["torch_ms"] = _torch_alone(flags, steps)
-            tell("ftkit, a kill in backward, and a heal")
+            tell("timing ftkit, then killing a replica in backward and timing its heal")
             with _job(flags, Variant()) as job:
                 row |= _steps_and_kill(job, steps, counts_syncs=bool(gpus))
                 row["ratio"] = round(row["step_ms"] / row["torch_ms"], 3)
@@ -117,7 +117,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         notes.append("the GPUs and NCCL are emulated")
     if gpus and gpus < groups * max(RANKS[name] for name in models):
         shared = count(gpus, "GPU")
-        notes.append(f"ranks share {shared}: this shows whether ftkit works, but the times mean little")
+        notes.append(f"the ranks share {shared}, so the run shows whether ftkit works, but not how fast")
     if gpus and "network" in faults:
         notes.append(NO_HARDWARE_ERROR)
     return {**result, "rows": rows, "faults": fault_rows, "note": "; ".join(notes)}

@@ -28,7 +28,7 @@ def heal_of(job: LocalJob) -> tuple[Line, float]:
     """Return the log line and the speed in GB/s of the latest state transfer to the restarted replica."""
     heals = [line for line in job.history.lines(job.names[-1], "event") if line.kind == "healed"]
     if not heals:
-        raise FtkitError("the restarted group received no state")
+        raise FtkitError("cannot time the heal, because the restarted replica received no state")
     return heals[-1], round(heals[-1].bytes / 1e9 / max(heals[-1].seconds, 1e-9), 2)
 
 

@@ -152,7 +152,7 @@ class LocalTraining(LocalJob):
         """
         self.wait_for(
             lambda: all(len(self.rounds(name, since, members)) >= num for name in names),
-            f"{', '.join(names)} to average as {members} groups",
+            f"{', '.join(names)} to synchronize in a quorum of {members}",
             PATIENCE_S + 2 * num * self._interval_s,
         )
 

@@ -148,7 +148,7 @@ def wait_commits(job: LocalJob, names: Sequence[str], num: int, since: float, me
 
     A step counts only if exactly `members` groups took part.
     """
-    what = f"{', '.join(names)} to train as {members} groups"
+    what = f"{', '.join(names)} to train in a quorum of {members}"
     job.wait_for(lambda: all(len(commits(job, name, since, members)) >= num for name in names), what)
 
 

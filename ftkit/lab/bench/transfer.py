@@ -94,12 +94,12 @@ def _measure_size(
                     done = Turn(opened, received, source.close())
                 except Exception as error:  # torchft's transports may raise any exception.
                     if name not in THEIRS:
-                        raise FtkitError(f"{name} has failed: {error!r}") from error
+                        raise FtkitError(f"the transfer method {name} has failed: {error!r}") from error
                     notes.append(f"{size} MiB: {name}: {error!r}"[:500])
                     del rounds[name]
                     continue
                 if name != "memcpy" and receiver.digest() != right:
-                    raise FtkitError(f"{name} delivered corrupted data")
+                    raise FtkitError(f"the transfer method {name} delivered corrupted data")
                 if turn:
                     rounds[name].append(done)
                     progress(f"{size} MiB, round {turn} of {reps}, {name}: {received.seconds:.3f} s")

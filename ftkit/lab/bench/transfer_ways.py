@@ -77,7 +77,7 @@ def raw(streams: int) -> Way:
                     while view:
                         n = sock.recv_into(view)
                         if n == 0:
-                            raise EOFError("a connection ended early")
+                            raise EOFError("the sender closed the connection before all data had arrived")
                         view = view[n:]
 
         in_threads(take, streams)()

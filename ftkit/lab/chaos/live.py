@@ -115,7 +115,7 @@ def why_impossible(kind: str, roster: Roster) -> str:
     if kind in FROM_OUTSIDE:
         return ""
     if kind not in ON_REQUEST:
-        return f"{kind} needs a job that is started for it; run scripts/chaos.py --faults {kind}"
+        return f"{kind} cannot be injected into a running job; run scripts/chaos.py --faults {kind}"
     if kind in HANGS and roster.trains_locally:
         return f"{kind} does not apply to DiLoCo and LocalSGD, where no step waits for a peer"
     plain = [target.replica_id for target in roster.targets if Orders.of_process(target.pid) is None]
@@ -140,9 +140,9 @@ def why_not(member: Record, job: str) -> str:
     variables = variables_of(member.pid)
     for name, value in (("FTKIT_REPLICA_ID", member.replica_id), ("FTKIT_JOB", job)):
         if variables.get(name, value) != value:
-            return f"process {member.pid} has {name}={variables[name]}"
+            return f"process {member.pid} has {name}={variables[name]}, so it is a different replica"
     if variables.get("FTKIT_REPLICA_ID") is None and not keepers_of(member.pid):
-        return f"process {member.pid} has neither FTKIT_REPLICA_ID nor a keeper"
+        return f"process {member.pid} has neither FTKIT_REPLICA_ID nor a keeper, so it may not be a trainer"
     return ""
 
 

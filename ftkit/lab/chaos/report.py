@@ -70,7 +70,7 @@ def as_text(report: ChaosReport) -> str:
     lines.append(f"etcd database size: {sizes}")
     lines += [f"  FAILED  {leak}" for leak in report.leaks]
     if report.num_skipped:
-        lines.append(f"{report.num_skipped} faults of the plan were not reached in time")
+        lines.append(f"{report.num_skipped} planned faults were not injected before the run ended")
     pace = f"{report.fault_free_steps_per_s:.1f} steps/s before the faults"
     lines.append(
         f"goodput {100 * report.goodput:.1f} %: {report.steps} steps in {report.seconds:g} s, {pace}"

@@ -35,7 +35,7 @@ def train_in_step(
                 check=True,
             )
     except subprocess.SubprocessError as error:  # The baseline failed or timed out.
-        job.trouble = f"plain data parallel training: {error}; see {job.logs}"
+        job.trouble = f"the plain data parallel baseline failed: {error}; see {job.logs}"
         return []
     history = read(folder)
     return [(line.step, line.loss) for name in history.replicas for line in history.lines(name, "eval")]

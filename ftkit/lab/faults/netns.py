@@ -227,4 +227,4 @@ def _packets(fd: int) -> Iterator[bytes]:
 def _ip(*words: str) -> None:
     done = subprocess.run(["ip", *words], capture_output=True, text=True, check=False, timeout=30)
     if done.returncode != 0:
-        raise ConfigError(f"ip {' '.join(words)}: {done.stderr.strip() or done.returncode}")
+        raise ConfigError(f"`ip {' '.join(words)}` failed: {done.stderr.strip() or done.returncode}")

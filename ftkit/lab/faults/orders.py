@@ -78,7 +78,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         """Reject an unknown action or phase."""
         if self.act not in ACTS or self.phase not in PHASES:
-            raise ValueError(f"invalid order: unknown action {self.act!r} or phase {self.phase!r}")
+            raise ValueError(f"invalid fault request: unknown action {self.act!r} or phase {self.phase!r}")
 
 
 class Orders:

@@ -69,7 +69,8 @@ def plan(
         raise ConfigError(f"unknown kinds of faults: {unknown or 'none given'}; choose from {', '.join(ALL)}")
     if groups < 1 or every_s <= 0 or seconds < 0 or lease_ttl <= 0 or not 0 <= turmoil <= 1:
         raise ConfigError(
-            f"cannot make a plan for {groups=}, {seconds=}, {every_s=}, {lease_ttl=}, {turmoil=}"
+            f"cannot make a plan for {groups=}, {seconds=}, {every_s=}, {lease_ttl=}, {turmoil=}; "
+            "groups, every_s and lease_ttl must be positive, seconds at least 0, and turmoil between 0 and 1"
         )
     if groups <= 2:
         kinds = [k for k in kinds if k not in TAKES_TWO]

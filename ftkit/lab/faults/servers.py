@@ -184,7 +184,7 @@ def impossible(kind: str, *, num: int, auth: bool) -> str:
     if kind == "etcd-expire-token" and not auth:
         return f"{kind} needs an etcd with authentication (--etcd-auth)"
     if kind == "etcd-wipe" and auth:
-        return f"{kind} would delete the users of an etcd with authentication"
+        return f"{kind} cannot be used with authentication (--etcd-auth), because it deletes etcd's users"
     if kind == "etcd-full" and not etcdctl_path().is_file():
         return f"{kind} needs etcdctl to undo the fault, but {etcdctl_path()} is missing"
     return ""

@@ -59,7 +59,7 @@ def all_is_sent_once(history: History) -> Outcome:
         if not _near(moved, mean, line):
             text = f"round {line.step} moved the global state by {moved:.2f} steps, not {mean:.2f}"
             check.complain(rounds[line.state], text)
-    return check.outcome(count, "rounds", "no round logged what its members sent")
+    return check.outcome(count, "rounds", "no round has the step counts of all its members in the logs")
 
 
 def _pairs(life: Life) -> list[tuple[Line, Line]]:

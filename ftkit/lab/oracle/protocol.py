@@ -117,7 +117,7 @@ def steps_rise_by_one(history: History) -> Outcome:
                 at = None if history.trains_locally else line.step
             elif line.committed:
                 if at is not None and line.step != at + 1:
-                    check.complain(line, f"{life.name} commits step {line.step} after {at}")
+                    check.complain(line, f"{life.name} commits step {line.step} directly after step {at}")
                 if line.state != (line.epoch, line.step):
                     text = f"step {line.step} of quorum {line.epoch} leads to version {line.version}"
                     check.complain(line, f"{life.name}: {text}")
@@ -145,11 +145,16 @@ def quorums_rise(history: History) -> Outcome:
         count += len(logged)
         for before, line in itertools.pairwise(logged):
             if line.epoch < before.epoch:
-                check.complain(line, f"{life.name} is in quorum {line.epoch} after {before.epoch}")
+                check.complain(
+                    line, f"{life.name} went back to quorum {line.epoch} after quorum {before.epoch}"
+                )
         if life.commits:
             first, former = life.commits[0], last.get((life.replica, life.rank))
             if former is not None and first.epoch <= former.epoch:
-                text = f"commits in quorum {first.epoch}, and so did its predecessor ({former.where})"
+                text = (
+                    f"commits in quorum {first.epoch} after a restart, but the previous process "
+                    f"had already committed in that quorum or a later one ({former.where})"
+                )
                 check.complain(first, f"{life.name} {text}")
             last[life.replica, life.rank] = life.commits[-1]
     return check.outcome(count, "lines", "no line names a quorum")
@@ -165,7 +170,7 @@ def agreement(history: History) -> Outcome:
     for line in history.commits_of_all:
         known = first.setdefault(line.epoch, line)
         if line.members != known.members:
-            text = f"{', '.join(line.members)}; {', '.join(known.members)} at {known.where}"
+            text = f"{', '.join(line.members)} here, but {', '.join(known.members)} at {known.where}"
             check.complain(line, f"quorum {line.epoch} has members {text}")
         if line.replica not in line.members:
             check.complain(line, f"{line.replica} commits in quorum {line.epoch} without being a member")

@@ -38,7 +38,7 @@ def samples_once(history: History) -> Outcome:
                 if rank in newest:
                     ledger.use(newest[rank], len(commit.members) * most)
                 else:
-                    ledger.complain(commit, f"{member} drew nothing for step {commit.step}")
+                    ledger.complain(commit, f"{member} logged no samples for step {commit.step}")
     _compare_with_place(history, lineage, ledger)
     return ledger.outcome(ledger.used.total(), f"uses{f' of {length}' if length else ''} samples", nothing)
 
@@ -88,9 +88,11 @@ def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) 
     if never or again:
         ledger.complain(
             last,
-            f"the lineage used {used.total()} samples, but its data position implies {due.total()}: after "
+            f"the committed steps used {used.total()} samples, "
+            f"but the data loader's position implies {due.total()}: after "
             f"{last.data.position // last.data.length} full epochs, {never.total()} uses are missing and "
-            f"{again.total()} too many (never: {sorted(never)[:5]}, too often: {sorted(again)[:5]})",
+            f"{again.total()} are extra "
+            f"(samples used too rarely: {sorted(never)[:5]}, too often: {sorted(again)[:5]})",
         )
 
 

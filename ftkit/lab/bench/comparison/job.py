@@ -98,10 +98,11 @@ class Job:
     def measure(self, schedule: Schedule, failure: str, undisturbed_s: float, progress: Progress) -> Run:
         """Let the job train without faults for `undisturbed_s` seconds, and then make the planned kills."""
         self._wait(
-            lambda: any(c.batches == schedule.groups for c in self._commits()), "a step of all replicas"
+            lambda: any(c.batches == schedule.groups for c in self._commits()),
+            "all replicas to commit a step together",
         )
         if self._has_standby:
-            self._wait(self._are_standbys_ready, "the standbys")
+            self._wait(self._are_standbys_ready, "the standby processes to start")
         progress(f"training without faults for {WARM_UP_S + undisturbed_s:g} s")
         undisturbed_since = time.monotonic() + WARM_UP_S
         since, killed_at = undisturbed_since + undisturbed_s, []
@@ -116,7 +117,9 @@ class Job:
                 self._replicas[planned.victim].process.send_signal(signal.SIGCONT)
         _sleep_until(since + schedule.seconds)
         # Wait for one more step, which shows how much of the work at the end of the schedule was kept.
-        self._wait(lambda: self._commits()[-1].monotonic > since + schedule.seconds, "training to continue")
+        self._wait(
+            lambda: self._commits()[-1].monotonic > since + schedule.seconds, "a step after the last kill"
+        )
         commits = self._commits()
         return Run(
             commits=commits, undisturbed_since=undisturbed_since, schedule_since=since, killed_at=killed_at
@@ -154,7 +157,10 @@ class Job:
         while not condition():
             self._check()
             if time.monotonic() > deadline:
-                raise FtkitError(f"waited {PATIENCE_S:g} s for {what}: {self._replicas[0].tail()}")
+                raise FtkitError(
+                    f"timed out after {PATIENCE_S:g} s waiting for {what}; "
+                    f"the first replica printed: {self._replicas[0].tail()}"
+                )
             time.sleep(0.2)
 
     def _check(self) -> None:
