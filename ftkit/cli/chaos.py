@@ -149,7 +149,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def print_result(as_json: bool, roster: Roster, faults: list[str], skipped: int) -> None:
-    """Print the job's members and the faults."""
+    """Print the job's members, and the faults that were planned or injected."""
     members = [
         {"replica_id": m.replica_id, "host": m.host, "pid": m.pid}
         | {"why_not": roster.why_not.get(m.replica_id, "")}

@@ -75,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _verify(store: CheckpointStore, checkpoint: Checkpoint) -> str | None:
-    """Return what is wrong with a checkpoint, an empty string if nothing is, or None if it is gone."""
+    """Verify a checkpoint. Return its problem, "" if it is intact, or None if it has been deleted."""
     try:
         store.reader(checkpoint).verify()
     except (CheckpointDamaged, CheckpointTooNew) as error:

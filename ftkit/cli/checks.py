@@ -79,7 +79,10 @@ def release(version: str) -> tuple[int, ...]:
 
 
 def torch_findings() -> list[Finding]:
-    """Probe torch in a subprocess, because the import may be slow or crash, and return the findings."""
+    """Check that torch and gloo work, and return the results.
+
+    The checks run in a subprocess, because importing torch may be slow or crash.
+    """
     command = [sys.executable, "-c", _PROBE]
     try:
         probe = subprocess.run(
@@ -97,7 +100,7 @@ def torch_findings() -> list[Finding]:
 
 
 def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
-    """Turn the output of the torch probe into findings."""
+    """Yield check results for torch and gloo, from the output of the subprocess that has tested them."""
     version = str(found.get("torch", ""))
     least = ".".join(map(str, LEAST_TORCH))
     if not version:

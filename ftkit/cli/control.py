@@ -93,9 +93,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def until(look: Callable[[], T | None], wait_s: float) -> T | None:
-    """Call `look` until it returns something other than None, and return that value.
+    """Call `look` repeatedly, and return its first result that is not None.
 
-    Return None after `wait_s` seconds. EtcdUnavailable is ignored until then, and raised afterwards.
+    After `wait_s` seconds, give up and return None. If `look` raises EtcdUnavailable, it is called again.
+    That error is raised only if it occurs in the last attempt.
     """
     deadline = time.monotonic() + wait_s
     while True:
@@ -134,8 +135,8 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
 def _others(job: Job, name: str) -> list[str] | None:
     """Return the other groups that would still hold the training state if the group `name` left.
 
-    Groups that are already leaving do not count. Return None if removing `name` would lose the state, because
-    `name` is the only remaining group that holds it.
+    Groups that are already leaving do not count. The result is None if `name` is the last group that holds
+    the state.
     """
     holders = [] if job.finished is not None else holders_of_state(job)
     leaving = {r for r, ticket in job.tickets.items() if ticket.leaving}
@@ -170,7 +171,7 @@ def not_live(etcd: Etcd, job: str, name: str) -> FtkitError:
 
 
 def new_request(what: str, name: str) -> Control:
-    """Return a request to a replica group, signed with the names of this user and this host."""
+    """Create a request such as `drain` for the replica group `name`, with user@host as its sender."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError, ImportError):  # A user in a container may have no name.
@@ -181,8 +182,8 @@ def new_request(what: str, name: str) -> Control:
 def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> str:
     """Write a drain or evict request for the replica group `name` to etcd.
 
-    Return the group's incarnation, which is an id that changes with every restart. Raise FtkitError if the
-    group is not live. Also raise FtkitError if a group in `others` is asked to leave at the same time.
+    Return the id of the group's current start (its incarnation). Raise FtkitError if the group is not
+    running, or if a group in `others` is being asked to leave too.
     """
     from ftkit.etcd.client import Put, Unchanged
 

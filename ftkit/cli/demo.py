@@ -49,7 +49,10 @@ exit code: 0 if all checks passed, 1 otherwise.
 _BATCH = 8
 _CHECKPOINTS = "demo-checkpoints"
 _STEP_S = 0.08
-"""The seconds per training step, chosen so that three groups on two cores leave CPU time for a restart."""
+"""The duration of one training step in the demo, in seconds.
+
+At this pace, three replica groups on two cores leave enough CPU time to restart a group.
+"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

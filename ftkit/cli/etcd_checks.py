@@ -120,7 +120,7 @@ def reachable(settings: Settings, endpoint: str) -> Finding:
 
 
 def _refused(name: str, settings: Settings, endpoint: str, message: str) -> Finding:
-    """Return a finding that distinguishes a certificate problem from wrong credentials."""
+    """Explain why etcd has denied access: a certificate problem, or missing or wrong credentials."""
     if "certificate" in message:
         return diagnose(name, settings, endpoint, message)
     if settings.etcd_user is None:
@@ -283,7 +283,7 @@ def judge_version(version: str, *, own: bool = False) -> Finding:
 
 
 def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
-    """Write a key under a lease, as members do, and check the shortest lease that etcd grants."""
+    """Check that the job's keys can be written, and that etcd grants leases as short as `lease_ttl`."""
     lease = 0
     try:
         shortest = etcd.shortest_lease()

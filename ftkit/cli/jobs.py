@@ -68,7 +68,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _read(etcd: Etcd, name: str) -> Overview | None:
-    """Return a job's row, or None if the user may read only a part of its keys."""
+    """Return the summary of one job, or None if the etcd user may not read all of the job's keys."""
     from ftkit.dashboard.overview import overview
 
     try:

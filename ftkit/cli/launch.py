@@ -144,7 +144,7 @@ def add_program(parser: argparse.ArgumentParser) -> None:
 
 
 def program(args: argparse.Namespace) -> tuple[str, ...]:
-    """Return the command line of a rank, or raise ConfigError."""
+    """Return the command line that starts the user's script. Raise ConfigError if it is invalid."""
     before = args.program or (args.module and ["-m", *args.module])
     if args.after_dashes is not None and before:
         raise ConfigError(

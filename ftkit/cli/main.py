@@ -55,7 +55,7 @@ COMMANDS = {
 }
 """The subcommands. Each is a module with `add_arguments(parser)`, `run(args)` and optionally `EXAMPLES`."""
 _LAUNCHERS = ("launch", "run")
-"""The commands whose output is a log. The setting `log_format` applies to them."""
+"""The subcommands that start training processes. Their output follows the setting `log_format`."""
 
 
 def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleType | None]:

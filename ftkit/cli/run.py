@@ -59,9 +59,12 @@ _PASSED_ON = tuple(
     for field in FIELDS
     if field.name not in (*_OF_THE_GROUP, "group_rank", "group_world_size", "token")
 )
-"""The settings that the ranks receive unchanged. The token has no flag, because `ps` would show it."""
+"""The settings that `ftkit run` accepts as flags and passes unchanged to the ranks.
+
+The job's secret `token` is excluded, because `ps` would show the value of its flag.
+"""
 _PORTS = range(20_000, 30_000)
-"""The range from which node 0's default port is chosen.
+"""The candidates for the default port on which a group's first node listens for the other nodes.
 
 The range lies below the kernel's ephemeral ports and Kubernetes' node ports, to avoid collisions.
 """

@@ -66,14 +66,14 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _ask(etcd: Etcd, keys: JobKeys, name: str, lease: int, wait_s: float) -> list[str]:
-    """Write the request, and return the answer with one text per rank."""
+    """Ask a replica group through etcd for its Python stacks, and return one text per rank."""
     from ftkit.etcd.client import Put, Unchanged
     from ftkit.etcd.stacks import STACK, answer_key, unpack
 
     key = keys.control_of(STACK, name)
 
     def put() -> int | None:
-        """Write the request unless another operator's request is pending, and return its revision."""
+        """Write the stack request, and return its etcd revision, or None if another one is pending."""
         result = etcd.txn([Unchanged(key, 0)], [Put(key, encode(new_request(STACK, name)), lease)])
         return result.revision if result.succeeded else None
 

@@ -62,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
     prefix = settings.prefix
     timeline = Timeline(settings.job, tickets=args.tickets)
     inbox: queue.SimpleQueue[list[Moment] | Exception | None] = queue.SimpleQueue()
-    """The queue of events and etcd errors. None means that the command should exit."""
+    """The events and etcd errors that are waiting to be printed. A None item ends the command."""
 
     def listing(keys: Sequence[KV], _revision: int) -> None:
         found = {kv.key: kv.value for kv in keys}

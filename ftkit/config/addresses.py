@@ -137,8 +137,8 @@ def check_gloo_interfaces(names: Iterable[str]) -> None:
 def _is_selector(text: str) -> bool:
     """Return whether `text` is a comma-separated list, a subnet or an interface name.
 
-    Such a value must be resolved to one of this host's addresses. Return False for a host name or an IP
-    address.
+    Such a value must be resolved to one of this host's addresses. A single host name or IP address gives
+    False.
     """
     return "," in text or "/" in text or text in interfaces()
 

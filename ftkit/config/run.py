@@ -22,8 +22,8 @@ def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
     The first available source is used: `run_id`, then `ftkit launch`, then Slurm, then torchrun.
 
     Several `ftkit launch` commands on different hosts can belong to one run, but they have no common id. Each
-    command therefore provides its start time. If a command started before the job last finished, its
-    processes belong to that finished run.
+    command therefore provides its start time, which is compared with the time at which the job last finished.
+    A command that started earlier belongs to the finished run.
     """
     if run_id:
         return Run(id=run_id)

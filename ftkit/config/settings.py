@@ -421,7 +421,7 @@ def add_arguments(
 
 
 def child_environment(**settings: object) -> dict[str, str]:
-    """Return the environment for a child process: this process's environment plus some settings."""
+    """Return this process's environment for a child process, with `settings` added as variables."""
     return {**os.environ, **as_variables(settings)}
 
 
@@ -431,7 +431,7 @@ def agent_store() -> bool:
 
 
 def restart_count() -> int:
-    """Return how often torchrun has restarted this replica group; 0 without torchrun."""
+    """Return how many times torchrun has restarted this replica group, or 0 without torchrun."""
     text = os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
     return int(text) if text.isdecimal() else 0
 
@@ -459,8 +459,8 @@ def is_set(name: str) -> bool:
 def given(name: str, arguments: Mapping[str, object]) -> str | None:
     """Return the value of one setting as text, without validating the other settings.
 
-    If the user gave no value, return the setting's default. Return None if the value is invalid, or if there
-    is neither a value nor a default.
+    The value comes from `arguments`, the environment or the default, in that order. The result is None if the
+    value is invalid or missing.
     """
     field = next(field for field in FIELDS if field.name == name)
     raw = _lookup(field, arguments, cleaned(os.environ))[0]
@@ -569,10 +569,10 @@ def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
 
 
 def argument(read: Reader, *, secret: bool = False) -> Reader:
-    """Wrap the parser `read` for use as the `type` of an argparse flag.
+    """Wrap the parsing function `read` for use as the `type` of an argparse flag.
 
-    For an invalid value, argparse then shows the parser's own explanation. With `secret`, the value itself is
-    left out of the message.
+    If `read` rejects a value, argparse then shows the error message from `read`. With `secret`, the value
+    itself is left out of the message.
     """
 
     def convert(text: object) -> object:

@@ -94,7 +94,7 @@ def read_name(raw: object) -> str:
 
 
 def read_file(raw: object) -> str:
-    """Read the path of a file that this process may read."""
+    """Parse a file path, and check that this process can open the file."""
     path = os.fspath(raw) if isinstance(raw, os.PathLike) else read_text(raw)
     path = os.path.expanduser(path)  # Only a shell expands `~`; an env file does not.
     try:
@@ -105,7 +105,7 @@ def read_file(raw: object) -> str:
 
 
 def read_location(raw: object) -> str:
-    """Read a URL or the path of a directory, which need not exist. Make a path absolute."""
+    """Parse a URL or a directory path. A path is made absolute, and the directory need not exist."""
     text = read_text(os.fspath(raw) if isinstance(raw, os.PathLike) else raw)
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 
@@ -137,7 +137,7 @@ def read_bool(raw: object) -> bool:
 
 
 def one_of(*names: str, refusal: str = "") -> Reader:
-    """Return a reader that accepts one of these names, ignoring case."""
+    """Return a parser that accepts only one of `names`, ignoring case."""
 
     def read(raw: object) -> str:
         text = read_text(raw).lower()
@@ -150,7 +150,7 @@ def one_of(*names: str, refusal: str = "") -> Reader:
 
 
 def whole(least: int, most: int | None = None) -> Reader:
-    """Return a reader of integers between two inclusive limits."""
+    """Return a parser for integers from `least` to `most`, inclusive."""
 
     def read(raw: object) -> int:
         number = _number(raw, "a whole number")
@@ -183,7 +183,7 @@ def whole_seconds(least: int) -> Reader:
 
 
 def seconds(above: float | None = None, *, or_off: bool = False) -> Reader:
-    """Return a parser for a duration in seconds. If `above` is given, the duration must be greater.
+    """Return a parser for a duration in seconds. The duration must exceed `above`, if that is given.
 
     With `or_off`, the parser also accepts words such as "off", and returns None for them.
     """
@@ -220,7 +220,7 @@ def read_endpoints(raw: object) -> tuple[str, ...]:
 
 
 def with_scheme(endpoints: Iterable[str], *, secure: bool) -> tuple[str, ...]:
-    """Add the scheme to endpoints that were given without one."""
+    """Add `http://` or `https://` to the etcd endpoints that were given without a scheme."""
     given = {text.partition("://")[0] for text in endpoints if "://" in text}
     scheme = given.pop() if given else "https" if secure else "http"
     return tuple(t if "://" in t or t == EMBEDDED else f"{scheme}://{t}" for t in endpoints)
@@ -235,7 +235,7 @@ def add_password(user: str | None, password: str | None) -> str | None:
 
 
 def write(value: object) -> str:
-    """Format a resolved value as the text of an environment variable."""
+    """Format the value of a setting as text for an environment variable."""
     if isinstance(value, bool):
         return "1" if value else "0"
     if isinstance(value, timedelta):

@@ -40,7 +40,7 @@ class Row(Member, frozen=True, kw_only=True):
     rates: tuple[float, ...]
     """The member's recently reported steps per second."""
     lost: bool
-    """Whether the replica has failed and has not returned. A replica that left gracefully is not lost."""
+    """Whether the replica has failed and has not rejoined. The value is False if it left gracefully."""
 
 
 class Snapshot(Summary, frozen=True, kw_only=True):
@@ -60,7 +60,7 @@ class Snapshot(Summary, frozen=True, kw_only=True):
     """The number of members in each state."""
     rows: tuple[Row, ...]
     num_hidden: int
-    """The number of members omitted from `rows`. Members with problems are listed first."""
+    """The number of members that did not fit into `rows`. Healthy members are left out first."""
     rates: tuple[tuple[float, float], ...]
     """The job's throughput as (time, steps per second) pairs."""
     spans: tuple[Span, ...]
@@ -86,8 +86,7 @@ class Board:
         self.range = (self._keys.prefix, self._keys.timeline)
         """The range of etcd keys that the dashboard watches.
 
-        The range ends before the history of past quorums, which can be large and is stored under the last
-        keys.
+        The range excludes the history of past quorums, because that history can be large.
         """
         self._policy = policy
         self._dater = Dater()
@@ -119,8 +118,8 @@ class Board:
     def untold(self, keys: Iterable[KV]) -> tuple[str, str] | None:
         """Return the etcd key range of the quorums that have not been displayed yet.
 
-        Return None if there are no such quorums. `keys` holds all watched etcd entries, including the entry
-        of the current quorum.
+        The result is None if there are no such quorums. `keys` holds all watched etcd entries, including the
+        entry of the current quorum.
         """
         value = next((kv.value for kv in keys if kv.key == self._keys.quorum), b"")
         quorum, spans = decode(value, Quorum), self.timeline.spans

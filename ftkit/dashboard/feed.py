@@ -21,7 +21,7 @@ from ftkit.etcd.watch import Watch, WatchEvent
 logger = logging.getLogger(__name__)
 
 REST_S = 0.2
-"""The seconds for which a snapshot is cached and shared by all viewers."""
+"""How many seconds the dashboard reuses a snapshot of the job before it builds a new one."""
 TROUBLE_S = 1.0
 """The seconds that an etcd outage must last before it is displayed."""
 FIRST_S = 5.0
@@ -44,7 +44,7 @@ class Feed:
         """
         self._was_read = threading.Event()
         self._trouble: tuple[float, Exception] | None = None
-        """The time at which the watch started failing, and its latest error."""
+        """The time at which the etcd watch started failing and its latest error, or None while it works."""
         self._latest: Snapshot | None = None
         self._stale_at = 0.0
         self._space: Space | None = None

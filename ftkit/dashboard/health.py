@@ -86,7 +86,10 @@ def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lo
 
 
 class Pace:
-    """A tracker of when a job last made progress. It notices a stall long before the job's `timeout`."""
+    """A tracker of when a job last made progress.
+
+    It lets the dashboard show that training is stuck long before the job's `timeout` expires.
+    """
 
     def __init__(self) -> None:
         self.moved_at: float | None = None
@@ -123,7 +126,7 @@ class Pace:
 def judge(
     status: Report, *, finished: bool, idle_s: float, num_training: int, expected: int
 ) -> tuple[str, str]:
-    """Return the job's health, and an explanation unless the job is healthy."""
+    """Return the job's health (one of `HEALTHS`) and the reason, which is empty for a healthy job."""
     if status.state == "empty":
         return "finished" if finished else "stopped" if status.epoch else "waiting", status.reason
     if status.state != "training":

@@ -1,7 +1,7 @@
 """Convert a snapshot to Prometheus metrics. This module needs prometheus-client (the `dashboard` extra).
 
-The number of series does not depend on the size of the job. Label values are fixed words, except for the
-names of the job and of at most `NUM_REPLICAS` replicas. A value that is unknown has no series.
+The number of time series is bounded, however large the job is. Labels come from a fixed set, except for the
+job's name and the names of at most `NUM_REPLICAS` replicas. Unknown values are not exported.
 """
 
 from __future__ import annotations

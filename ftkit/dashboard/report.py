@@ -1,9 +1,10 @@
 """Build a job's status report: its members, quorum and step, ongoing heals, and why there is no quorum.
 
-Each member publishes its metrics every few seconds, so each member's metrics carry the time at which they
-were reported. The step is the exception, because all members of a quorum are at the same step.
+Members publish their metrics only every few seconds, so the report gives the time of each member's metrics.
+The step number needs no such time per member, because all members of a quorum are at the same step.
 
-This module does no I/O. The reason for a missing quorum comes from `decide`, which the replicas also use.
+This module does no I/O. To explain why there is no quorum, it calls `decide`, the function with which the
+replicas form quorums.
 
 Terms:
 
@@ -38,7 +39,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     `suspect`, `hung` or `gone`.
     """
     rank: int | None = None
-    """The replica rank in the current quorum, or None if the group is not in that quorum."""
+    """The group's index in the current quorum, or None if the group is not in that quorum."""
     live: bool = True
     host: str = ""
     address: str = ""
@@ -58,14 +59,14 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """
     num_ranks: int = 1
     behind: str = ""
-    """A description of the slowest rank of this group, for which the group's other ranks are waiting."""
+    """A text that says which rank of this group keeps the group's other ranks waiting."""
     time: float | None = None
-    """The Unix time at which the group published the metrics below."""
+    """The Unix time at which the group last published its metrics, such as `steps_per_s`."""
     steps_per_s: float | None = None
     data_s: float | None = None
     """The mean seconds per step spent on loading data.
 
-    The three fields that follow give the seconds spent on the other parts of a step.
+    `compute_s`, `wait_s` and `recovery_s` give the seconds spent on the other parts of a step.
     """
     compute_s: float | None = None
     wait_s: float | None = None
@@ -88,7 +89,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     A script names a block with `Manager.section`.
     """
     spare: bool = False
-    """Whether the group is on standby because the quorum already has `max_replicas` members."""
+    """Whether the group waits outside the quorum, which already has `max_replicas` members."""
     checkpoint_error: str = ""
     """Why the group's last checkpoint has failed."""
     heals_from: tuple[str, ...] = ()
@@ -97,7 +98,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CheckpointSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """The newest checkpoint of a job. The first three fields are None if there is no checkpoint yet."""
+    """The newest checkpoint of a job. `step`, `time` and `age_s` are None if there is none yet."""
 
     step: int | None = None
     time: float | None = None
@@ -129,10 +130,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the job uses local training (DiLoCo or LocalSGD), in which case `step` counts rounds."""
     departed: tuple[str, ...]
     requests: tuple[str, ...]
-    """The operators' requests to drain or evict a replica that the replica has not acknowledged yet."""
+    """The drain and evict requests that are still waiting for a replica's acknowledgement."""
     broken: tuple[str, ...]
     goodput: Goodput | None = None
-    """How the job has used its time, or None before its second step."""
+    """The job's productive and lost time, or None before the job's second step."""
     checkpoint: CheckpointSummary | None = None
     """The job's newest checkpoint, or None if the job has no `checkpoint_dir`."""
 
@@ -302,10 +303,7 @@ def _why_stalled(job: Job, quorum: Quorum) -> str:
 
 
 def _hang(job: Job, replica_id: str) -> str:
-    """Return a description of the hang that got a replica group removed from the job.
-
-    Return "" if the group was not removed for hanging.
-    """
+    """Describe the hang of a replica group that was removed for hanging. Return "" for other groups."""
     stats = job.stats.get(replica_id)
     if stats is None or not stats.hang or replica_id in job.members:
         return ""
@@ -332,10 +330,10 @@ def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
 
 
 def _newest(job: Job) -> tuple[Version | None, float]:
-    """Return the newest state version of the current quorum, and the time at which it was reported.
+    """Return the latest (quorum id, step) that the job has reached, and the time of that report.
 
-    The version comes from the members' periodic metrics, or from the exit notice of a member. One report is
-    enough, because all members are at the same step.
+    The value comes from the members' periodic metrics, or from the record of a member's exit. One member's
+    report is enough, because all members are at the same step.
     """
     quorum = job.quorum
     if quorum is None or not quorum.seats:

@@ -84,7 +84,7 @@ class Server(http.server.ThreadingHTTPServer):
         self.server_close()
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Handle a request in a new thread, or drop it if slow clients have used up all allowed threads."""
+        """Handle a request in a new thread, or drop it if more than `MAX_THREADS` threads are running."""
         if threading.active_count() > MAX_THREADS:
             self.shutdown_request(request)
         else:
@@ -174,7 +174,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self._send(msgspec.json.encode({"etcd_error": error, **job}), "application/json", status)
 
     def _send_events(self) -> None:
-        """Send the state once a second as server-sent events, until the client or the server closes."""
+        """Stream the job's status once a second as server-sent events, until either side disconnects."""
         if not self.server.streams.acquire(blocking=False):
             self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, "too many event streams are open")
             return

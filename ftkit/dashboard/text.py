@@ -149,7 +149,7 @@ def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, 
 
 
 def known(number: int | None) -> str:
-    """Format a number that may be unknown."""
+    """Format a number, or return "-" for None."""
     return "-" if number is None else str(number)
 
 

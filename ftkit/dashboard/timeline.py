@@ -1,7 +1,7 @@
 """Turn listings and changes of a job's etcd keys into human-readable events (`Moment` objects).
 
-This module does no I/O. After a gap in the watch, the new listing is compared with the known keys, so that
-every change that is still visible is reported.
+This module does no I/O. If the etcd watch has missed changes, the caller reads all keys again. The module
+then compares them with its cache, and reports the differences.
 """
 
 from __future__ import annotations

@@ -26,11 +26,11 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
 
     The server uses etcd's default port if that is free, so that `ftkit status` finds it without flags.
 
-    The data is stored in the run's folder. By that path, the cleanup process (`guardian.py`) recognizes the
-    server as part of this launch.
+    The server stores its data in `folder`. The cleanup process (`guardian.py`) finds the server by searching
+    for that path.
 
-    If etcd dies, it is restarted with its data. Training can continue without etcd, but no replica could
-    rejoin, and another launch might take the port.
+    If etcd dies, it is restarted with its data. Otherwise failed replicas could not rejoin the job, and
+    another launch might take etcd's port.
     """
     from ftkit.etcd.embedded import EtcdServer  # This import loads grpc, so it is deferred.
 

@@ -20,7 +20,7 @@ from ftkit.launcher.spec import LaunchSpec
 RANKS_GRACE_S = 5.0
 """The seconds that the remaining ranks have to exit after one rank fails, before they are killed."""
 EARLY_RESTARTS = 2
-"""How often a replica group is restarted if its script fails before it has ever joined the job.
+"""The maximum number of restarts for a replica group that fails before it has ever joined the job.
 
 The limit is low because such an early failure usually means a bug in the script.
 """
@@ -85,7 +85,7 @@ class GroupMachine:
         self.was_asked = False
         """Whether the group has trained since its last start and was then asked to leave the job."""
         self.has_failed_to_save = False
-        """Whether saving the last step of the group has failed. A restart cannot recover that step."""
+        """Whether the group's final checkpoint could not be saved, so that its last step is lost."""
         self._spec = spec
         self._uniform = uniform
         self._restarts = 0

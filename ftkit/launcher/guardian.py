@@ -38,9 +38,9 @@ class Guardian:
     def __init__(self, folder: str, env: Mapping[str, str]) -> None:
         """Start the guardian process with the environment `env`.
 
-        `env` must not contain the path of any launch's folder. A guardian kills every process whose
-        environment contains its folder. With nested launches, the outer guardian would otherwise kill this
-        one too early.
+        A guardian kills every process whose environment contains the path of its launch's folder. `env` must
+        therefore not contain such a path. Otherwise the guardian of an enclosing launch would kill this
+        guardian too early.
         """
         self._folder = folder
         self._env = env

@@ -157,7 +157,7 @@ class OtherNode:
         self._hello = msgspec.json.encode(hello)
         self._connection: net.Connection | None = None
         self.is_open = True
-        """Whether to keep connecting to node 0."""
+        """Whether this node should try to connect to node 0 when it has no connection."""
         self.trouble = ""
         """Why the last attempt to connect has failed."""
 

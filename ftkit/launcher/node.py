@@ -63,7 +63,7 @@ class NodeMachine:
         self._has_reported = False
 
     def missing(self) -> list[int]:
-        """Return the nodes for which this node waits before it starts its ranks."""
+        """Return the nodes that this node must still hear from before it starts its ranks."""
         return [0] if self.me.node else sorted({*range(1, self.me.nodes)} - self._others)
 
     def tick(self, now: float) -> list[Effect]:

@@ -30,7 +30,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     finished: bool = False
     """Whether the group has declared training complete."""
     unsaved: bool = False
-    """Whether the checkpoint of the group's last step has failed."""
+    """Whether the group's final checkpoint could not be saved."""
 
     def merge(self, later: Outcome) -> Outcome:
         """Return the combination of this outcome and a later one.

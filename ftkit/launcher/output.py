@@ -18,7 +18,7 @@ _LONGEST_LINE = 64 * 1024
 
 
 class Console:
-    """The shared output stream. Lines that cannot be written, for example on a full disk, are dropped."""
+    """A thread-safe writer of labelled lines. It drops a line if the write fails, as on a full disk."""
 
     def __init__(self, out: IO[str], *, colour: bool, width: int) -> None:
         if isinstance(out, io.TextIOWrapper):

@@ -40,7 +40,7 @@ def start_rank(
 
 
 def terminate(process: subprocess.Popen[str]) -> None:
-    """Send SIGTERM to the rank only. Its data loader workers must keep running until the step ends."""
+    """Send SIGTERM to a rank, but not to its data loader workers, which it needs to finish its step."""
     os.kill(process.pid, signal.SIGTERM)
     os.kill(process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
 

@@ -25,7 +25,7 @@ from ftkit.launcher.standing import PATIENCE_S, Standing
 
 
 class Runner:
-    """The loop of `ftkit run`."""
+    """The main loop of `ftkit run`, which starts this node's ranks and watches them until they exit."""
 
     def __init__(
         self,

@@ -63,7 +63,10 @@ class LaunchSpec:
     """The time between SIGTERM and SIGKILL."""
     log_dir: Path | None = None
     standby: tuple[str, ...] | None = None
-    """The modules that each rank's standby process imports besides torch, or None for no standbys."""
+    """The modules that a standby process imports in addition to torch. None disables standby processes.
+
+    A standby process does its imports in advance, and then waits to replace a failed rank.
+    """
 
     def __post_init__(self) -> None:
         """Raise ConfigError if the fields contradict each other."""
@@ -114,7 +117,10 @@ def command_line(words: Sequence[str]) -> tuple[str, ...]:
 def group_environment(
     base: Mapping[str, str], replica_id: str, index: int | None, num_groups: int | None
 ) -> dict[str, str]:
-    """Return the environment variables that all ranks of a replica group share. None means unknown."""
+    """Return the environment variables that all ranks of a replica group share.
+
+    Pass None for `index` or `num_groups` if the value is unknown.
+    """
     env = {name: value for name, value in base.items() if name not in _OTHER_GROUP}
     env["FTKIT_REPLICA_ID"] = replica_id
     # Scripts written for torchft expect REPLICA_GROUP_ID and NUM_REPLICA_GROUPS.
@@ -129,7 +135,7 @@ def group_environment(
 def torchrun_variables(
     local_rank: int, nproc: int, address: str, port: int, *, node: int = 0, nodes: int = 1
 ) -> dict[str, str]:
-    """Return the variables with which torch finds a rank's place in a group of `nodes` × `nproc` ranks."""
+    """Return the variables that torchrun would set for one rank, such as `RANK` and `WORLD_SIZE`."""
     return {
         "RANK": str(node * nproc + local_rank),
         "WORLD_SIZE": str(nodes * nproc),

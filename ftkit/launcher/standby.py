@@ -25,7 +25,7 @@ class Standbys:
     def __init__(self, spec: LaunchSpec) -> None:
         self._spec = spec
         self._waiting: dict[int, subprocess.Popen[str]] = {}
-        """The standbys by rank."""
+        """Maps each rank to the standby process that waits to replace it."""
         self._num_ranks = 0
         """The number of ranks that the replica group had when its standbys were started.
 
@@ -42,7 +42,7 @@ class Standbys:
         return self._spec.standby is not None and not self._num_ranks
 
     def start(self, environments: Sequence[Mapping[str, str]]) -> list[str]:
-        """Start one standby for each rank's environment, and return any messages for the user."""
+        """Start a standby process for each rank, and return any error messages for the user."""
         python, *script = self._spec.argv
         argv = [python, "-c", _CODE, ",".join(self._spec.standby or ()), *script]
         self._num_ranks = len(environments)

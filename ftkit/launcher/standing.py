@@ -54,7 +54,8 @@ class _Group:
     end: Ends | None = None
     """The group's exit message, or None if the group has not sent one since its last start.
 
-    Only this message updates `step` to the latest step. Until then, `step` is where the group began training.
+    Until this message arrives, the field `step` holds the step at which the group began training. The message
+    then updates that field.
     """
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
@@ -83,7 +84,7 @@ class Standing:
         self._groups = {name: _Group(now) for name in names}
         self._first_quorum = 0
         self._totals: Totals | None = None
-        """The latest goodput totals that an exiting group has reported."""
+        """The job's productive and lost time, as most recently reported by an exiting replica group."""
         self._saving = Saving()
         self._etcd = ""
         """The current etcd error, or an empty string while etcd is usable."""
@@ -225,13 +226,13 @@ class Standing:
         return lines + [f"{', '.join(names)}: {why}" for why, names in waiting.items()]
 
     def have_all_left(self) -> bool:
-        """Return True if all groups have left on request, so that none of them has completed training."""
+        """Return True if every replica group has left on request without completing training."""
         return all(self.has_left(name) and not self.has_finished(name) for name in self._groups)
 
     def has_failed_to_save(self, name: str) -> bool:
-        """Return True if the group reached the job's last step but exited without a checkpoint of it.
+        """Return True if the group exited at the job's latest step, and saving that step has failed.
 
-        Only a failed attempt to save counts.
+        The result is False if no group has tried to save that step.
         """
         end, last = self._groups[name].end, max(group.step or 0 for group in self._groups.values())
         return end is not None and end.step == last and self._saving.has_failed(last)

@@ -1,6 +1,7 @@
-"""Run replica groups until they exit, in a loop that feeds events to each group and applies its actions.
+"""Start, watch and restart the replica groups of `ftkit launch`, until all of them have exited.
 
-The state machine in `group` makes the decisions. One thread per rank forwards that rank's output.
+The state machine in the module `group` decides when to start and stop the ranks. One thread per rank forwards
+that rank's output.
 """
 
 from __future__ import annotations
