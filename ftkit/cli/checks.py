@@ -130,7 +130,11 @@ def machine(settings: Settings) -> Iterator[Finding]:
     yield shared_memory(Path("/dev/shm"))
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < LEAST_FILES:
-        yield warn("files", f"only {soft} files may be open at once", f"ulimit -n {LEAST_FILES} or more")
+        yield warn(
+            "files",
+            f"only {soft} files may be open at once",
+            f"raise the limit to at least {LEAST_FILES} with `ulimit -n`",
+        )
     else:
         yield ok("files", f"{'any number of' if soft == resource.RLIM_INFINITY else soft} files may be open")
 

@@ -34,7 +34,8 @@ def settle(args: argparse.Namespace) -> Settings:
     settings = Settings.from_arguments(args, group_rank=0, group_world_size=1, bind=LOOPBACK)
     if settings.embedded:
         raise ConfigError(
-            "`embedded` is only valid for `ftkit launch`; pass the etcd URL that `ftkit launch` printed"
+            "the etcd address `embedded` is only valid for `ftkit launch`; set --etcd to the URL that "
+            "`ftkit launch` printed"
         )
     return settings
 

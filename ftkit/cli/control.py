@@ -122,12 +122,15 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
 
     found = others()
     if found is None:
-        print(f"waiting until another replica group trains: {name} is the last one", file=sys.stderr)
+        print(
+            f"waiting until another replica group trains, because only {name} holds the training state",
+            file=sys.stderr,
+        )
         found = until(others, wait_s)
     if found is None:
         raise FtkitError(
-            f"{name} alone holds the state of the training, which would be lost. Start another replica "
-            f"group and wait until it trains (see ftkit status), or use {what} --force"
+            f"{name} alone holds the state of the training, so removing it would lose that state. Start "
+            f"another replica group and wait until it trains (see ftkit status), or use {what} --force"
         )
     return found
 
@@ -193,13 +196,16 @@ def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> s
         raise not_live(etcd, job, name)
     record = decode(found.value, Record)
     if isinstance(record, str):
-        raise FtkitError(f"the record of {name} cannot be read: {record}")
+        raise FtkitError(f"the etcd record of replica group {name} cannot be decoded: {record}")
     control = new_request(what, name)
     # Write only if the incarnation is unchanged, so that its successor does not receive the request.
     same = [Unchanged(found.key, found.mod_revision)]
     same += [Unchanged(keys.control_of(w, r), 0) for r in islice(others, _FEW) for w in _TO_LEAVE]
     if not etcd.txn(same, [Put(keys.control_of(what, name), encode(control))]).succeeded:
-        raise FtkitError(f"{name} or another group changed concurrently; check ftkit status and try again")
+        raise FtkitError(
+            f"the request was not sent, because the etcd record of {name} has just changed or another group "
+            "was asked to leave; check ftkit status and try again"
+        )
     return record.incarnation
 
 

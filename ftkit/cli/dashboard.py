@@ -91,7 +91,7 @@ def _check_terminal(args: argparse.Namespace) -> None:
     if not sys.stdout.isatty():
         raise ConfigError("--terminal needs a terminal; `ftkit status --watch` prints plain text anywhere")
     if importlib.util.find_spec("rich") is None:
-        raise ConfigError("--terminal needs rich: pip install 'ftkit[dashboard]'")
+        raise ConfigError("--terminal needs the package rich: pip install 'ftkit[dashboard]'")
 
 
 def _serve(feed: Feed, job: str, host: str, port: int, args: argparse.Namespace) -> None:

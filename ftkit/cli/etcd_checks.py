@@ -36,7 +36,7 @@ SLOW_S = 0.1
 Each membership change takes several round trips to etcd.
 """
 MOST_OFFSET_S = 2.5
-_LEARNER = "this server is a learner, so ftkit uses the other endpoints"
+_LEARNER = "this server is a learner (a non-voting etcd member), so ftkit uses the other endpoints"
 
 
 def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding]:
@@ -55,7 +55,11 @@ def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding
     good = [endpoint for endpoint, f in found.items() if f.status != "fail" and f.text != _LEARNER]
     if not good:
         if any(finding.text == _LEARNER for finding in found.values()):
-            yield fail("etcd cluster", "no endpoint serves clients", "list the cluster's voting members")
+            yield fail(
+                "etcd cluster",
+                "no endpoint serves clients",
+                "set --etcd to the URLs of the cluster's voting members",
+            )
         return
     # If one server is down, check the cluster through the remaining servers.
     settings = settings.replace(etcd=tuple(good))
@@ -110,7 +114,7 @@ def reachable(settings: Settings, endpoint: str) -> Finding:
         except EtcdError as error:
             return fail(name, str(error), "look at the log of this etcd server")
         except ConfigError as error:
-            return fail(name, str(error), "correct the settings of the certificates")
+            return fail(name, str(error), "check --etcd-ca-cert, --etcd-cert and --etcd-key")
     median_s = statistics.median(times[1:])  # The first request includes the connection setup.
     text = f"answers in {median_s * 1000:.1f} ms"
     if median_s > SLOW_S:
@@ -144,7 +148,9 @@ def diagnose(name: str, settings: Settings, endpoint: str, message: str) -> Find
         text = f"the connection attempt timed out after {PROBE_S:g} s"
         return fail(name, text, "check the address and the firewall")
     except OSError as error:
-        advice = f"is etcd running there and listening on it (--listen-client-urls)? Is {port} its port?"
+        advice = (
+            f"check that etcd is running, and that its --listen-client-urls has this host and port {port}"
+        )
         return fail(name, f"cannot connect: {error.strerror or error}", advice)
     with connection:
         if url.scheme == "https":
@@ -256,7 +262,7 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
 
 
 def _needs_root(what: str) -> Finding:
-    text = "not checked: the server reports its status only to root, and does not serve /metrics on this port"
+    text = "not checked: etcd shows its status only to its root user, and this port does not serve /metrics"
     return warn(f"etcd {what}", text, "run `ftkit doctor` once as etcd's root user")
 
 
@@ -299,9 +305,11 @@ def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
             with contextlib.suppress(EtcdError):
                 etcd.revoke(lease)
     yield ok("etcd write", f"keys under {settings.prefix} can be written")
-    text = f"shortest lease {shortest:g} s, lease_ttl is {settings.lease_ttl} s"
+    text = f"etcd's shortest lease is {shortest:g} s, and lease_ttl is {settings.lease_ttl} s"
     if shortest > settings.lease_ttl:
-        advice = f"a lost machine is noticed after {shortest:g} s, unless etcd's election timeout is lowered"
+        advice = (
+            f"a lost machine is noticed after {shortest:g} s; a lower etcd election timeout shortens this"
+        )
         yield warn("etcd lease", text, advice)
     else:
         yield ok("etcd lease", text)
@@ -349,7 +357,9 @@ def _clock(settings: Settings, endpoint: str) -> Iterator[Finding]:
     if offset > MOST_OFFSET_S:
         text = f"this clock and etcd's differ by about {offset:.0f} s"
         yield warn(
-            "clock", text, "times shown by status and watch are wrong (nothing else depends on them): run NTP"
+            "clock",
+            text,
+            "run NTP; training is not affected, but `ftkit status` and `ftkit watch` show wrong times",
         )
     else:
         yield ok("clock", "the local clock agrees with etcd's to the second")

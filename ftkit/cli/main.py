@@ -155,7 +155,7 @@ def _run(words: list[str], debug: bool) -> int:
         logging.basicConfig(level=logging.DEBUG, stream=sys.stderr)
     args.after_dashes = rest
     if rest is not None and args.command not in ("launch", "run"):
-        parser.error(f"{args.command} takes nothing after --")
+        parser.error(f"`ftkit {args.command}` accepts no arguments after --")
     code: int = command.run(args)
     return code
 

@@ -104,7 +104,10 @@ def run(args: argparse.Namespace) -> int:
     where = f" on node {me.node} of {me.nodes}" if me.nodes > 1 else ""
     say(f"job {settings.job}: starting {me.nproc} rank(s) of {name}{where}: {without_secrets(argv)}")
     if not run_id and "KUBERNETES_SERVICE_HOST" in environ:
-        say("FTKIT_RUN_ID is empty, so if this job has finished before, it will not train again")
+        say(
+            "FTKIT_RUN_ID is empty, so this job will not train if a job of the same name has already "
+            "finished; set FTKIT_RUN_ID to a new value for each run"
+        )
     folder = tempfile.mkdtemp(prefix="ftkit-run-")  # Only the current user can read this folder.
     with Guardian(folder, environ) as guardian, Hearing(folder) as hearing, contextlib.ExitStack() as stack:
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
@@ -163,7 +166,10 @@ def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings
     # RANK and WORLD_SIZE in this command's own environment do not apply to its ranks.
     settings = Settings.from_arguments(args, group_rank=0, group_world_size=1, **{n: found[n] for n in unset})
     if settings.embedded:
-        raise ConfigError("`embedded` is only valid for `ftkit launch`; set FTKIT_ETCD to a shared etcd")
+        raise ConfigError(
+            "the etcd address `embedded` is only valid for `ftkit launch`; set FTKIT_ETCD to the URL of an "
+            "etcd that all replica groups can reach"
+        )
     if me.nodes > 1 and place.replica_id is None and "replica_id" in unset:
         raise ConfigError(
             f"--nnodes {me.nodes} needs --replica-id, with the same name on all nodes of the group"

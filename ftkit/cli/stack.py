@@ -87,4 +87,4 @@ def _ask(etcd: Etcd, keys: JobKeys, name: str, lease: int, wait_s: float) -> lis
     try:
         return unpack(answer.value)
     except ValueError as error:
-        raise FtkitError(f"the answer of {name} cannot be read: {error}") from None
+        raise FtkitError(f"the stacks that {name} has sent cannot be decoded: {error}") from None

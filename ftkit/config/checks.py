@@ -12,12 +12,17 @@ from typing import Any
 from ftkit.config.values import WILDCARDS, write
 
 _ORDERED = (
-    ("outage_grace", "takeover_after", True, "a partitioned member must stop before it is replaced"),
+    ("outage_grace", "takeover_after", True, "a replica without etcd must stop before it is replaced"),
     ("lease_ttl", "outage_grace", True, "a lease must expire before an etcd outage stops training"),
-    ("freeze_grace", "outage_grace", False, "a freeze must be detected before commits stop"),
-    ("suspect_grace", "collective_timeout", True, "a suspect must be evicted before the collective fails"),
+    ("freeze_grace", "outage_grace", False, "a suspended replica must be noticed before training stops"),
+    (
+        "suspect_grace",
+        "collective_timeout",
+        True,
+        "a replica whose lease has expired must be removed before the collective times out",
+    ),
     ("rendezvous_timeout", "join_timeout", False, "a rendezvous must time out before the next quorum forms"),
-    ("rendezvous_timeout", "heal_timeout", False, "a heal takes longer than a rendezvous"),
+    ("rendezvous_timeout", "heal_timeout", False, "receiving the state takes longer than a rendezvous"),
     ("join_timeout", "quorum_timeout", False, "the wait for one member is part of the wait for the quorum"),
 )
 """Pairs of settings in which the first value must not exceed the second.

@@ -181,7 +181,7 @@ class Settings(DeprecatedSettingsNames):
         values.one_of(
             *("http", "pg"),
             refusal="must be http, or pg (send and receive on the process group that carries the gradients); "
-            "an object of your own goes to Manager(transport=...)",
+            "pass a custom transport object as Manager(transport=...)",
         ),
         "http",
     )
@@ -320,7 +320,7 @@ class Settings(DeprecatedSettingsNames):
             problems = clashes(found, origin, environ)
         if problems:
             one = len(problems) == 1
-            raise ConfigError(problems[0] if one else "\n  - ".join(["settings refused:", *problems]))
+            raise ConfigError(problems[0] if one else "\n  - ".join(["the settings are invalid:", *problems]))
         return cls(**found)
 
     @classmethod

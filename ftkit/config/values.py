@@ -205,7 +205,7 @@ def read_endpoints(raw: object) -> tuple[str, ...]:
     if not isinstance(parts, (list, tuple)) or not all(isinstance(part, str) for part in parts):
         raise ValueError("must be a comma-separated list of URLs")
     if any("@" in part for part in parts):  # This comes first, because a password may contain a comma.
-        raise ValueError("must not contain a user or password; give them as etcd_user")
+        raise ValueError("must not contain a user or password; set etcd_user to user:password instead")
     texts = [plain(part) for part in parts if plain(part)]
     if not texts:
         raise ValueError("must name at least one URL")

@@ -74,5 +74,5 @@ class Guard:
         if host is None or not (is_address(host) or host in self.names):
             return "this host name is not allowed; start the dashboard with --allow-host NAME to allow it"
         if fetch_site in ("cross-site", "same-site") and not is_page:
-            return "only the dashboard's own page may read this"
+            return "other web sites may not read the dashboard's data"
         return None

@@ -65,7 +65,8 @@ class Server(http.server.ThreadingHTTPServer):
             super().__init__((host, port), _Handler)
         except OSError as error:
             raise ConfigError(
-                f"cannot listen on {host}:{port} ({error.strerror or error}); choose another with --listen"
+                f"cannot listen on {host}:{port} ({error.strerror or error}); choose another address or port "
+                "with --listen"
             ) from None
         self._thread = threading.Thread(target=self.serve_forever, name="dashboard server", daemon=True)
 

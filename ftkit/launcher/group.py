@@ -172,7 +172,9 @@ class GroupMachine:
             most = EARLY_RESTARTS
         if restarts > most >= 0:
             return self._over(
-                code, f"{ended}; its script has failed {restarts} times before it joined the job: see above"
+                code,
+                f"{ended}; not restarted, because its script has failed {restarts} times before it joined "
+                "the job (see its output above)",
             )
         self._restarts = restarts
         delay_s = restart_delay(spec, restarts, self._uniform())

@@ -59,5 +59,5 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         if self.code == FINAL_EXIT:
             return self.code, f"{self.cause}, and a restart cannot fix that error"
         if self.unsaved and not self.code:
-            return FINAL_EXIT, "the script has finished, but its last checkpoint has failed"
+            return FINAL_EXIT, "the script has finished, but its last checkpoint could not be saved"
         return self.code, self.cause or "the script has finished"

@@ -58,6 +58,6 @@ class Saving:
         newest = "no checkpoint" if self._step is None else f"the checkpoint of {unit} {self._step}"
         why = f"it could not be saved ({self._error})" if self._error else "no group here has saved it"
         return [
-            f"{unit} {step} is lost unless replicas elsewhere continue the job, because {why}; a restart "
+            f"{unit} {step} is lost if no replica elsewhere continues the job: {why}; a restart "
             f"would find {newest}"
         ]

@@ -37,7 +37,8 @@ def main() -> None:
         importlib.import_module(name)
         if sys.modules["torch"].cuda.is_initialized():
             sys.exit(
-                f"importing {name} initializes CUDA, and a standby must leave the GPU to the running rank"
+                f"importing {name} initializes CUDA, but a standby process must not use the GPU of the "
+                "running rank; remove that module from --standby"
             )
     if os.environ.get("RANK", "0") == "0":
         spawn_ahead()

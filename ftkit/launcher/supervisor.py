@@ -237,7 +237,7 @@ class Supervisor:
                 return code
             if any(self._standing.has_failed_to_save(group.name) for group in self._groups):
                 code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
-                self._say(f"the last checkpoint has failed; exiting with code {code}")
+                self._say(f"the last checkpoint could not be saved; exiting with code {code}")
                 return code
             if not is_stopped:
                 num = len(self._groups)

@@ -55,7 +55,7 @@ def test_an_unreachable_etcd_fails_its_check_and_the_other_checks_still_run(star
     run = start("doctor", NO_TORCH, "--etcd", "http://127.0.0.1:1")
     assert run.wait() == 1
     assert "FAIL  etcd http://127.0.0.1:1: cannot connect" in run.text
-    assert "-> is etcd running there" in run.text
+    assert "-> check that etcd is running" in run.text
     assert "ok    address" in run.text
 
 

@@ -111,7 +111,7 @@ def test_the_terminal_shows_the_job(tmp_path: Path, etcd_url: str, job: str) -> 
         (("--terminal",), "--terminal needs a terminal"),
         (("--terminal", "--json"), "leave out --json"),
         (("--listen", ":80"), "0.0.0.0:80"),
-        (("--etcd", "embedded"), "pass the etcd URL"),
+        (("--etcd", "embedded"), "set --etcd to the URL"),
     ],
 )
 def test_invalid_options_give_a_one_line_error(tmp_path: Path, words: tuple[str, ...], error: str) -> None:
