@@ -92,16 +92,16 @@ class Transport(Protocol):
     ) -> object:
         """Receive a state in place into the tensors of `into`, and return the whole state.
 
-        Names, shapes and dtypes are compared with `into` before anything is written. Tensors that `into`
-        lacks, such as optimizer state that has not been created yet, are allocated. After any error except
-        `StateMismatch`, the tensors of `into` may be partly overwritten.
+        The incoming names, shapes and dtypes are checked against `into` before anything is written. Tensors
+        that `into` lacks, such as optimizer state that has not been created yet, are allocated. After any
+        error except `StateMismatch`, the tensors of `into` may be partly overwritten.
 
         Several processes that fetch the same version at once can share the work, so that the sources send
         each byte about once. To enable that, pass their addresses as `joiners`, including this process's
-        address. Every process must pass the same list. After the fetch, the others keep reading from the
-        memory of `into` until `withdraw` is called.
+        address. Every process must pass the same list. The other processes may read the tensors of `into`
+        even after this call returns, until you call `withdraw`.
 
-        With `reuse`, tensors that `into` already holds are recognized by their checksums and are not fetched.
+        With `reuse`, a tensor is not fetched if its checksum in `into` already equals the source's.
         """
         ...
 

@@ -30,7 +30,7 @@ class Bar:
         self._width = 0
 
     def __call__(self, progress: Progress) -> None:
-        """Show the progress, unless it was shown a moment ago."""
+        """Update the progress display. Calls that follow the last update too closely are ignored."""
         done = progress.bytes_done == progress.bytes_total
         now = time.monotonic()
         if now < self._next and not (done and self._tty):

@@ -1,4 +1,4 @@
-"""Implement `python -m transport`, which serves a safetensors file or a folder, or fetches it.
+"""Implement `python -m transport`, the command that serves or fetches a safetensors file or a folder.
 
 This module defines flags, messages and exit codes. `state/` and `joiner/download.py` do the work.
 """
@@ -47,7 +47,7 @@ def duration(text: str) -> float:
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """Return the parser with both commands."""
+    """Return the argument parser for the `serve` and `fetch` commands."""
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(
         prog="python -m transport",
@@ -117,7 +117,7 @@ class _Usage(Exception):
 
 
 def _token(args: argparse.Namespace) -> str:
-    """Return the token that the user has given, or an empty string."""
+    """Return the access token from `--token-file` or `TRANSPORT_TOKEN`, or "" if there is none."""
     if args.token_file is None:
         token = os.environ.get(VARIABLE, "")
     elif args.token_file == "-":

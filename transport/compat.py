@@ -47,7 +47,7 @@ class WrappingTransport:
     """A mixin that supports the deprecated call `DistributedTransport(HTTPTransport(...), timeout_s=...)`."""
 
     def __init__(self, http: object = None, *, timeout_s: float = 30.0, **options: Any) -> None:
-        """Take the keyword arguments of `HTTPTransport`; `http` and `timeout_s` are deprecated."""
+        """Pass `options` on to `HTTPTransport`. The arguments `http` and `timeout_s` are deprecated."""
         if timeout_s <= 0:
             raise ValueError("timeout_s must be positive")
         if http is None:
@@ -64,7 +64,7 @@ class WrappingTransport:
         self._timeout_s = timeout_s
 
     def send(self: Any, publication: object, query: Mapping[str, str]) -> str:
-        """Start sending a publication over the process group to the rank given in `query` (deprecated).
+        """Start sending a published state over the process group to the rank `query["to"]` (deprecated).
 
         Return this process's rank as JSON.
         """

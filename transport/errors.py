@@ -56,7 +56,7 @@ class VersionMismatch(SourceError):
 
 
 class TokenRefused(SourceError):
-    """A source refused the token."""
+    """A source rejected the request because the shared secret (the token) was wrong."""
 
 
 class ChecksumError(SourceError):

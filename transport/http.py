@@ -44,7 +44,8 @@ _WILDCARDS = ("", "0.0.0.0", "::")
 _READY_THREADS = 4
 """The number of threads to start in advance when `offer` or `fetch_offer` is called.
 
-A short, urgent fetch usually follows, and should not have to wait for new threads.
+These calls usually precede a fetch during which training is paused. That fetch should not have to wait for
+threads to start.
 """
 
 
@@ -227,8 +228,8 @@ class HTTPTransport(DeprecatedHTTPNames):
     def _withdraw(self, *, whole: bool, keep: bool = True) -> None:
         """Stop serving data to other processes.
 
-        This always stops serving the chunks that this process has downloaded and is sharing with other
-        downloaders. If `whole` is true, it also withdraws the state that was passed to `publish`.
+        The chunks that this process has downloaded and is passing on to others are always withdrawn. If
+        `whole` is true, the state that was passed to `publish` is withdrawn too.
         """
         for publication in self._board.retire(whole=whole):
             may_linger = keep and self._linger_s > 0 and not self._closed and publication.whole
@@ -324,10 +325,10 @@ class HTTPTransport(DeprecatedHTTPNames):
         """Download the tensors that a source has passed to `offer`, while the source keeps using them.
 
         Each tensor is written to the flat uint8 tensor of the same name and size in `into`. Only the parts
-        that differ are sent. If there are any, `before_write` is called first.
+        that differ are sent. `before_write` is called before `into` is first modified.
 
-        The source may change its tensors at any time, so the copy may be outdated. Its purpose is to leave
-        less data for a later `fetch` with `reuse`.
+        The source may change its tensors at any time, so the copy may be outdated. The copy still saves time,
+        because a later `fetch` with `reuse` downloads only what has changed.
 
         Return the id of the source's offer, and the names of the tensors that now match. To skip an offer
         that was already copied, pass its id as `unless`.

@@ -1,4 +1,4 @@
-"""Send and receive messages on an NCCL process group, within the rules that NCCL sets.
+"""Send and receive point-to-point messages on an NCCL process group.
 
 NCCL differs from gloo in four ways that matter for a state transfer:
 
@@ -33,9 +33,13 @@ IN_FLIGHT: Final = 4
 POLL_S: Final = 5e-5
 """The seconds between two checks of whether the device has finished a message."""
 WATCH_S: Final = 0.02
-"""The seconds between two checks of whether the peer has given up a transfer."""
+"""The interval in seconds at which a waiting thread checks whether the peer has abandoned the transfer."""
 _ENDED: Final = timedelta(days=1)
-"""The timeout of a wait for a finished operation. torch counts a timeout from the operation's launch."""
+"""The timeout for calling `wait` on an NCCL operation that has already finished.
+
+The call only checks for errors. The timeout must still be long, because torch counts it from the launch of
+the operation.
+"""
 
 
 class Peers(Protocol):
@@ -65,9 +69,9 @@ class Batched:
 
     @classmethod
     def of(cls, group: ProcessGroup, device: torch.device, abort: Callable[[], None] | None) -> Batched:
-        """Return the backend with which `group` sends tensors on `device`.
+        """Wrap the NCCL backend that `group` uses for tensors on `device`.
 
-        `abort` replaces the backend's own `abort`.
+        If the function `abort` is given, it is called instead of the backend's `abort` method.
 
         Raises:
             ValueError: the backend is not NCCL, or has no communicator yet.
@@ -144,7 +148,7 @@ def _is_nccl(backend: object) -> bool:
 
 @dataclass(eq=False, slots=True)
 class Message:
-    """A send or receive that has been handed to a `Launcher`."""
+    """One NCCL send or receive that has been submitted to the `Launcher` thread."""
 
     launcher: Launcher
     receives: bool
@@ -184,7 +188,7 @@ class Launcher:
             device = torch.device("cuda", torch.cuda.current_device())
         self._peers, self.device = peers, device
         self.error: str | None = None
-        """The reason why no more messages can be sent or received."""
+        """Why the process group can no longer send or receive, or None while it works."""
         self._changed = threading.Condition()
         self._writing = threading.Lock()
         self._queue: deque[Message] = deque()
@@ -209,7 +213,7 @@ class Launcher:
             return True
 
     def end_transfer(self) -> None:
-        """Undo `begin_transfer`. If no transfer is left, wait until the device buffers are freed."""
+        """Release the process group. If no other transfer is running, wait until GPU buffers are freed."""
         with self._changed:
             self._num_transfers -= 1
             self._changed.notify_all()
@@ -226,7 +230,7 @@ class Launcher:
         return message
 
     def stop(self, why: str, abort: Callable[[], None]) -> None:
-        """Fail all messages, call `abort`, and return when nothing can write to a message's memory."""
+        """Make all pending messages fail, call `abort`, and wait until nothing writes to their tensors."""
         self._fail(why)
         abort()
         with self._writing:
@@ -267,7 +271,7 @@ class Launcher:
                 self._changed.wait(POLL_S if num_launched else None)
 
     def _launch(self, message: Message, buffers: list[torch.Tensor]) -> tuple[Work, torch.Tensor | None]:
-        """Launch a message, and return its work and the buffer that it uses, if any."""
+        """Start one send or receive. Return its `Work` handle and its temporary GPU buffer, or None."""
         tensor, *others = message.pieces
         buffer = None
         if others or tensor.device != self.device:
@@ -287,7 +291,11 @@ class Launcher:
     def _finish(
         self, message: Message, work: Work, buffer: torch.Tensor | None, buffers: list[torch.Tensor]
     ) -> None:
-        """Complete a message that has ended on the device, and return its buffer to `buffers`."""
+        """Mark a message as done after its NCCL operation has finished.
+
+        If the message used a temporary `buffer`, received data is first copied out of it. The buffer is then
+        added to `buffers` for reuse.
+        """
         work.wait(_ENDED)  # raises if the operation has failed
         with self._writing:
             if self.error is not None:  # An aborted operation looks like a successful one.

@@ -4,7 +4,7 @@ In each request, the joiner says that it can read memory directly. A source on t
 with memory addresses instead of data. The joiner reads the data with `process_vm_readv`, so each byte is
 copied only once. The kernel allows that between processes of the same user.
 
-The source keeps the memory unchanged until the joiner sends an empty line or the connection closes.
+The source does not modify that memory until the joiner sends an empty line or the connection closes.
 """
 
 from __future__ import annotations

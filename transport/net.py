@@ -41,7 +41,7 @@ GREETING_S = 10.0
 _LENGTH: Final = struct.Struct("!I")
 _NONCE: Final = 32
 _PROVEN: Final = _NONCE + 32
-"""The length of the authentication data at the start of a client's first message.
+"""The length in bytes of the authentication data at the start of a client's first message.
 
 That data is a random nonce and an HMAC. The rest of the message is the client's `hello`, which says who the
 client is.
@@ -86,7 +86,7 @@ os.register_at_fork(after_in_child=_close_in_child)
 
 
 def listen(host: str, port: int = 0) -> socket.socket:
-    """Return a non-blocking socket that listens on this address; port 0 picks a free port."""
+    """Return a non-blocking socket that listens on `host` and `port`; port 0 picks a free port."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `::` means all addresses
     sock = socket.create_server((host, port), family=family, backlog=512, dualstack_ipv6=both)
@@ -97,8 +97,8 @@ def listen(host: str, port: int = 0) -> socket.socket:
 def accept(listener: socket.socket) -> socket.socket | None:
     """Accept an incoming connection, and return its socket.
 
-    Return None if the client has already given up. The result is also None if this process has run out of
-    file descriptors or memory.
+    The result is None if the client has already disconnected, or if this process has run out of file
+    descriptors or memory.
     """
     try:
         return private(listener.accept()[0])
@@ -187,7 +187,7 @@ def set_timeouts(sock: socket.socket, *, recv_s: float | None = None, send_s: fl
 
 
 def cut(sock: socket.socket) -> None:
-    """Shut a connection down, so that a thread that is blocked on it gets an error or EOF."""
+    """Shut a socket down. Any thread that is blocked on the socket then gets an error or EOF."""
     with suppress(OSError):
         # Bypass any TLS layer, which two threads must not use at once.
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
@@ -206,7 +206,8 @@ def frame(body: bytes) -> bytes:
 def take_frame(inbox: bytearray, limit: int) -> bytes | None:
     """Remove the first message from `inbox`, the buffer of received bytes, and return the message.
 
-    Return None if the message has not fully arrived. Raise `Refused` if it is longer than `limit` bytes.
+    The result is None if the message has not fully arrived. Raise `Refused` if it is longer than `limit`
+    bytes.
     """
     if len(inbox) < _LENGTH.size:
         return None
@@ -380,7 +381,10 @@ class Server:
         left: Callable[[Peer, str], None] = _ignore,
         lost_s: int = 60,
     ) -> None:
-        """Listen on the address, or raise OSError. See `set_options` for `lost_s`."""
+        """Listen on `host` and `port`, or raise OSError.
+
+        A connection fails within `lost_s` seconds if the client's host stops responding.
+        """
         self._token = token
         self._joined, self._heard, self._left = joined, heard, left
         self._lost_s = lost_s

@@ -2,9 +2,9 @@
 
 The fetching process (the joiner) asks one source over HTTP to send its state over the group. Large tensors
 are sent in place, and small tensors are packed together into shared messages. As with gradients, there is no
-checksum, and integrity relies on the network. All bytes therefore come from a single source, because a
-different source might hold diverged data. The bytes are accepted only if the source confirms that its memory
-did not change during the transfer.
+checksum, and integrity relies on the network. Without checksums, differences between sources would go
+unnoticed, so all bytes come from a single source. The bytes are accepted only if the source confirms that its
+memory did not change during the transfer.
 
 Any data that the group fails to deliver is fetched over HTTP with checksums. The group is not used for
 resharding. Nothing is pickled.
@@ -75,7 +75,7 @@ _Message = TypeVar("_Message", torch.Tensor, list[torch.Tensor])
 
 
 class Pending(Protocol):
-    """A send or receive that has begun."""
+    """A handle for an asynchronous send or receive, like torch's `Work`."""
 
     def wait(self, timeout: timedelta, /) -> bool:
         """Wait for the operation. Raise an error or return False if it fails or times out."""
@@ -90,7 +90,7 @@ class Group:
             write into memory any more. Without it, aborting takes up to `timeout_s`.
         timeout_s: the time limit for one message.
         device: the GPU of an NCCL group, or None for a group that sends host memory. An NCCL group needs
-            `abort`, because its operations never end by themselves.
+            `abort`, because an operation with a dead peer would otherwise never end.
     """
 
     def __init__(
@@ -242,8 +242,8 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
     def _take(self, group: Group, context: FetchContext) -> Generator[int, None, None]:
         """Receive the whole state over the process group, and yield the size of each message.
 
-        An HTTP request asks the source that sent the manifest to start sending. Nothing is yielded if either
-        side cannot use the group.
+        This process first asks one source over HTTP to start sending. Nothing is yielded if the source or
+        this process cannot use the group.
         """
         manifest, _, destination = context.work
         launcher = group.launcher
@@ -310,7 +310,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
 
 
 def _request(group: Group, context: FetchContext, link: Link, tag: int) -> int | None:
-    """Ask a source to send the state over the group. Return the source's rank, or None if it declines."""
+    """Ask a source to send its state over the process group. Return its rank, or None if it declines."""
     manifest, _, _ = context.work
     what = context.route("sent", f"to={group.rank}&tag={tag}&group={quote(group.label, safe='')}")
     try:
@@ -410,8 +410,8 @@ def _seal() -> torch.Tensor:
 def _opening() -> torch.Tensor:
     """Return the one-byte dummy message that begins a transfer over NCCL.
 
-    The first message connects the two ranks, and may still arrive after the transfer was aborted (see
-    `Batched.abort`). It must therefore not be received into one of the state's tensors.
+    The first message between two ranks sets up their connection, and may arrive even after an abort (see
+    `Batched.abort`). If that message carried real data, it could overwrite a tensor that is in use again.
     """
     return torch.zeros(1, dtype=torch.uint8, device="cpu")
 

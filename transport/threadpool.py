@@ -91,7 +91,7 @@ class ThreadPool:
                 return
 
     def _back(self, thread: _Thread) -> bool:
-        """Return a thread to the pool after its task has finished.
+        """Put a thread back into the pool after its task has finished.
 
         The result is True if the thread should wait for another task. It is False if the thread should exit,
         because the pool is closed or has enough idle threads.

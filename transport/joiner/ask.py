@@ -1,6 +1,6 @@
 """Send one request to one source, and turn error responses into exceptions.
 
-This module knows a source's routes and what its responses mean. The caller decides how to react.
+A source is a process that serves a state over HTTP. The caller decides whether to retry a failed request.
 """
 
 from __future__ import annotations

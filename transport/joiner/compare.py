@@ -1,8 +1,8 @@
 """Check, before a download starts, that all sources offer the same content.
 
-A fetch takes its checksums from one source, and silently drops any source whose data differs. That suits a
-training replica that recovers its state. A user, however, may list the URLs of two different files by
-mistake. Without this check, the user would receive one of the files and see no error.
+A fetch takes its checksums from one source. If another source's data differs, the fetch continues without
+that source. That is the right behavior for a replica that heals. A user, however, may list the URLs of two
+different files by mistake. Without this check, the user would receive one of the files and see no error.
 """
 
 from __future__ import annotations

@@ -68,9 +68,9 @@ class Source:
     busy_s: float = 0.0
     resume_at: float = 0.0
     peer: Peer | None = None
-    """How far this source has got with its own download, or None if it has the whole state.
+    """The download progress of a source that is itself still fetching the state.
 
-    A process that is still downloading can act as a source for the chunks that it has verified.
+    Such a source serves only the chunks that it has verified. The value is None for an ordinary source.
     """
 
     def received(self, nbytes: int) -> None:
@@ -89,7 +89,7 @@ class Source:
 
     @property
     def rate(self) -> float:
-        """Return the source's bytes per second on one busy connection, or 0 if the rate is unknown."""
+        """Return the source's average transfer rate per connection in bytes per second, or 0 if unknown."""
         return self.bytes_received / self.busy_s if self.busy_s > 0 else 0.0
 
 
@@ -111,7 +111,7 @@ class Settings:
     It is a generator, and yields the size in bytes of each piece that arrives.
     """
     to_device: bool = False
-    """Whether `stream` can write to device memory directly."""
+    """Whether the receiving function in the field `stream` can write directly to GPU memory."""
     known: Known | None = None
     """An optional function that looks up cached checksums of the local tensors, so they need no hashing."""
     paced: bool = False
@@ -157,7 +157,8 @@ class FetchContext:
         self.manifest: Manifest | None = None
         """The description of the data to download.
 
-        It describes `part` or `selection` if one of them is set, and otherwise the whole state.
+        It normally describes the whole state. If the attribute `part` or `selection` is set, it describes
+        only that subset.
         """
         self.etag = ""
         """A hash of how the state's bytes are arranged. All sources must report the same hash."""
@@ -188,7 +189,7 @@ class FetchContext:
         """
         self.num_workers = 0
         self.num_idle = 0
-        """The number of workers that have nothing left to fetch."""
+        """The number of download threads that currently have no chunk to request."""
         self.bytes_done = 0
         """The number of bytes that are verified and in the destination, whether received or reused."""
         self.bytes_kept = 0
@@ -200,7 +201,7 @@ class FetchContext:
         self.failure: BaseException | None = None
         self.over = False
         self._idle_links: dict[str, Link] = {}
-        """The open connections that `keep_link` has stored, by the source's address."""
+        """The idle connections that are kept open for reuse, keyed by the source's address."""
         self._held: set[Cuttable] = set()
         self._tasks: list[Task] = []
 
@@ -271,7 +272,7 @@ class FetchContext:
             raise Over
 
     def wait(self, limit_s: float = float("inf")) -> None:
-        """Wait for a notification, for the deadline or for `limit_s` seconds, whichever comes first.
+        """Wait until another thread reports a change, for at most `limit_s` seconds or until the deadline.
 
         Raise `Over` if the fetch has ended. The caller must hold the lock `changed`.
         """
@@ -289,7 +290,7 @@ class FetchContext:
                 self.wait(left)
 
     def fail(self, error: BaseException) -> None:
-        """Make the fetch fail with this error, unless it has already ended."""
+        """Make the fetch fail with `error`. Do nothing if the fetch has already ended."""
         with self.changed:
             if self.failure is None and not self.over:
                 self.failure = error
@@ -387,7 +388,7 @@ class FetchContext:
             self.settle(chunk, right)
 
     def _accept(self, chunk: int, *, written: bool = False) -> None:
-        """Store a verified chunk in the destination tensors, unless it is already `written` there.
+        """Store a verified chunk in the destination tensors. With `written`, the data is already there.
 
         If other processes are downloading the same state, offer the chunk to them too.
         """

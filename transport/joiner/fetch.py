@@ -53,7 +53,7 @@ logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 0.1
 MIN_SHARE: Final = 2
-"""The minimum number of chunks per process at which downloading processes share the work.
+"""How many chunks a state must have per downloading process for those processes to share the work.
 
 Processes that download the same state can pass chunks to each other. For a small state, that is not worth the
 overhead. Each process then downloads everything from the sources.
@@ -66,8 +66,8 @@ A smaller state is faster to download than to compare.
 MIN_PRESENT: Final = 0.02
 """The minimum fraction of a state that the receiver must already have for those parts to be skipped.
 
-Below this fraction, the whole state is downloaded. Receivers can pass data to each other only if they all
-download the same parts, which is worth more than skipping a few tensors.
+Below this fraction, the whole state is downloaded. Receivers that download the whole state can pass chunks to
+each other. That saves more time than skipping a few tensors would.
 """
 DEVICE_SPARE: Final = 256 << 20
 """The maximum GPU memory, in bytes, for temporary buffers during a fetch over NCCL.
@@ -125,7 +125,7 @@ class Fetch:
         return destination.result()
 
     def receive(self, destination: Destination, selection: Selection | None = None) -> None:
-        """Receive the whole state, or only `selection`, into the destination."""
+        """Download the state into `destination`. With `selection`, download only those tensor slices."""
         self._context.manifest, self._context.selection = destination.manifest, selection
         if not (self._reuse and self._receive_missing(destination)):
             self._receive(destination)
@@ -246,7 +246,7 @@ class Fetch:
         return True
 
     def end(self) -> None:
-        """Wait until no thread touches the destination's memory. Always call this, even after an error."""
+        """Stop the download threads and wait for their writes to end. Always call this, even on errors."""
         self._context.end()
         if self._context.destination is not None:
             self._context.destination.close()
@@ -287,7 +287,7 @@ class Fetch:
         return self._context.sources
 
     def abort(self, error: BaseException) -> None:
-        """Make `run` raise this error immediately."""
+        """Abort the fetch from another thread, so that `run` raises `error` immediately."""
         self._context.fail(error)
 
     def _wait_complete(self) -> None:

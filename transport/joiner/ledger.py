@@ -78,7 +78,8 @@ class Ledger:
     ) -> Extent | None:
         """Reserve the next range of consecutive chunks for `source` to send, and return the range.
 
-        If the mask `allowed` is given, only its chunks are considered. Return None if no chunk is available.
+        If the mask `allowed` is given, only its chunks are considered. The result is None if no chunk is
+        available.
         """
         wanted = self.open if allowed is None else self.open & allowed
         for number in self._in_order(wanted):
@@ -148,13 +149,13 @@ class Ledger:
         self.open[number], self.verified[number] = False, True
 
     def reject(self, number: int) -> str:
-        """Mark a chunk with a wrong checksum for another download, and return the source that sent it."""
+        """Queue a corrupt chunk to be downloaded again, and return the address of the source that sent it."""
         self._digests[number] = None
         self._open(number, frozenset([self._suppliers[number]]))
         return self._suppliers[number]
 
     def next_unknown(self, limit: int) -> tuple[int, int] | None:
-        """Return the next chunks whose expected checksums still have to be downloaded.
+        """Return the next range of chunks for which the source's checksums have not been downloaded yet.
 
         The result is a range of at most `limit` chunk indices. It is None if all checksums are known.
         """

@@ -64,7 +64,7 @@ class Link:
         check: Callable[[], None],
         fetch: str = "",
     ) -> None:
-        """Create the link without connecting.
+        """Store the source's address and the settings. The first request opens the connection.
 
         `fetch` is an ID that is sent with every request, so that the source can tell which connections belong
         to the same fetch.
@@ -84,7 +84,7 @@ class Link:
 
     @property
     def is_open(self) -> bool:
-        """Return True if the link is connected."""
+        """Return True if the connection to the source is open."""
         return self._sock is not None
 
     @property

@@ -1,6 +1,6 @@
-"""Measure the rate of each source in a fetch, and detect sources below the user's minimum rate.
+"""Measure how fast each source sends during a fetch, and detect sources that are slower than `min_rate`.
 
-This module uses no threads: the caller holds the context's lock and passes the current time.
+This module uses no threads. The caller holds the lock `FetchContext.changed` and passes the current time.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from transport.api import Progress, SourceProgress
 from transport.joiner.context import FetchContext
 
 WINDOW_S: Final = 1.0
-"""The number of seconds over which a rate is measured."""
+"""The number of seconds over which a source's transfer rate is averaged."""
 
 
 class Meter:

@@ -74,8 +74,8 @@ class OfferFetch(Fetch):
     def _raise_if_hopeless(self) -> None:
         """Raise an error if the download should be abandoned.
 
-        Besides the checks of the base class, a single stall of the peer ends the download. This download is
-        only an optimization, so it is not worth waiting for a slow peer.
+        Unlike an ordinary fetch, this download ends the first time that the peer is silent for `stall_s`
+        seconds. The download is only an optimization, so it is not worth waiting for a slow peer.
         """
         super()._raise_if_hopeless()
         (source,) = self.sources

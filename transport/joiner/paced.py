@@ -16,7 +16,10 @@ from transport.joiner.link import Link
 from transport.joiner.receive import Receiver
 
 BURST_S: Final = 0.003
-"""The seconds that one burst should take on a link with a short round trip."""
+"""The target duration in seconds of one burst of a background download.
+
+On a network with high latency, bursts are longer; see `ROUND_TRIPS`.
+"""
 ROUND_TRIPS: Final = 3
 """The minimum duration of a burst, in network round trips.
 
@@ -26,7 +29,7 @@ MIN_BURST: Final = 64 << 10
 
 
 def next_burst(nbytes: int, took_s: float, round_trip_s: float) -> int:
-    """Return the size of the next burst, after `nbytes` bytes have taken `took_s` seconds to arrive.
+    """Return how many bytes to request next, given that the last `nbytes` bytes took `took_s` seconds.
 
     The size changes by a factor of two at most, because a single measurement may be far off.
     """
@@ -35,7 +38,10 @@ def next_burst(nbytes: int, took_s: float, round_trip_s: float) -> int:
 
 
 class PacedReceiver(Receiver):
-    """A receiver that splits each request into bursts, unless the source is on the same host."""
+    """A receiver that downloads in short bursts, so that it does not delay other network traffic.
+
+    Requests to a source on the same host are not split into bursts.
+    """
 
     def __init__(self, context: FetchContext, source: Source) -> None:
         super().__init__(context, source)
@@ -43,12 +49,16 @@ class PacedReceiver(Receiver):
         self._round_trip_s = 0.0
         """The moving average of the time until the source begins a response.
 
-        It includes the source's wait for the GIL. A busy source therefore gets fewer and larger requests.
+        The time is in seconds, and includes the source's wait for the GIL. The size of a request grows with
+        this time, so a busy source gets fewer and larger requests.
         """
         self._at = self._asked = self._end = 0
         """Three byte offsets: the end of the received data, of the current burst, and of the whole range."""
         self._answered_at: float | None = None
-        """The time at which the current response began, or None if that response is not a whole burst."""
+        """The time at which the current response began, for measuring how long one burst takes.
+
+        It is None if the size of the response differs from the burst size.
+        """
 
     def _ask(self, link: Link, start: int, end: int) -> None:
         self._at, self._end, begun = start, end, time.monotonic()

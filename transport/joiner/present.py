@@ -32,10 +32,10 @@ logger = logging.getLogger(__name__)
 
 POLL_S: Final = 0.1
 SMALL: Final = 128 << 10
-"""A piece of at most this many bytes is hashed in full right away.
+"""The size in bytes up to which a piece of a tensor is compared by its checksum alone.
 
-Larger pieces first get a quick comparison of a few bytes. For a small piece, that would take as long as
-hashing.
+Larger pieces first get a quick comparison of a few bytes. For a small piece, that comparison would take as
+long as computing the checksum.
 """
 PUBLISH_S: Final = 1.0
 """How many seconds to wait for a peer to make the state available, before asking the next peer."""

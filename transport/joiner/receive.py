@@ -42,7 +42,7 @@ class Receiver:
         self._begun = 0.0
 
     def check(self) -> None:
-        """Raise if the receiver should stop waiting for the source."""
+        """Raise an error if the fetch has ended, or if the source has been dropped or is too slow."""
         self.context.check()
         if self.source.dead is not None:
             raise Over  # Another connection has found the source dead; only this stream stops.

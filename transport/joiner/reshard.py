@@ -1,4 +1,4 @@
-"""Work out which bytes this rank needs from each shard of a state that is sharded differently.
+"""Work out which bytes this rank needs from each sending rank when the two sides shard differently.
 
 The inputs are the manifests of all source shards and this rank's destination state. The outputs are
 selections. A selection lists the rectangular tensor slices (boxes) that are needed from one shard. The slices
@@ -63,13 +63,13 @@ class Selection:
         return rows.dump(result)
 
     def rows_of(self, piece: Piece) -> Rows:
-        """Return where one piece of the requested tensor slices lies in the source's data."""
+        """Return the location in the source's data of `piece`, a byte range of one selected tensor slice."""
         return self.items[piece.block].part(piece.low, piece.high)
 
     def narrow(self, part: Part) -> Selection:
         """Return a smaller selection that contains only the given pieces.
 
-        The caller must provide the memory that receives them.
+        The result has no destination tensors, so the caller must provide the memory for those pieces.
         """
         manifest = part.manifest
         chunk = _chunk(manifest.blocks, manifest.size)

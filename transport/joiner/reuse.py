@@ -34,7 +34,10 @@ class Reuse:
         self._context, self._check = context, check
 
     def run(self, arrived: int) -> None:
-        """Check the chunks in the first `arrived` bytes, and mark those with a correct checksum as done."""
+        """Verify the data that arrived before the transfer failed, and mark the correct chunks as done.
+
+        `arrived` is the length of that data in bytes, counted from the start of the state.
+        """
         try:
             self._run(arrived)
         except Over:

@@ -75,7 +75,7 @@ class ShardedFetch:
         return resharding.result()
 
     def abort(self, error: BaseException) -> None:
-        """Make `run` raise this error immediately."""
+        """Abort the fetch from another thread, so that `run` raises `error` immediately."""
         for fetch in self._fetches:
             fetch.abort(error)
 

@@ -64,8 +64,8 @@ def neighbours(joiners: Sequence[str], own: str) -> tuple[list[str], int]:
     """Return the processes with which this process shares the work of a download.
 
     `joiners` lists the addresses of all downloading processes, and `own` is this process's address. The list
-    is split into groups of at most `MAX_SWARM`. Return the group that contains `own`, and the index of `own`
-    in it. If `own` is not listed, the group contains only `own`.
+    is split into groups of at most `MAX_SWARM`. The result is the group that contains `own`, and the index of
+    `own` in that group. If `own` is not listed, the group contains only `own`.
     """
     everyone = list(dict.fromkeys(joiners))
     if own not in everyone:
@@ -88,14 +88,15 @@ class Swarm:
 
     @property
     def first(self) -> int:
-        """Return the index of the first chunk in this process's share of the download."""
+        """Return the index of the first chunk that this process is assigned to get from the sources."""
         return self.turn * self.num_chunks // self.num_joiners
 
     def wanted(self, peers: Sequence[Peer], open_chunks: Mask, now: float, chunk_s: float) -> Mask:
         """Return the chunks that this process should download from the original sources.
 
-        These are the chunks of its own share that it cannot get from another downloading process. The result
-        has one boolean per chunk.
+        The downloading processes divide the chunks among themselves. This process takes the chunks that are
+        assigned to it, except those that it can get from another of these processes. The result has one
+        boolean per chunk.
 
         `open_chunks` marks the missing chunks that no thread is downloading yet. Only those are considered.
         `chunk_s` is the seconds that a source needs for one chunk on one connection, or 0 if unknown.
@@ -122,10 +123,10 @@ class Swarm:
         return bool(chunk_s) and count * peer.chunk_s > SLOWER * count * chunk_s + PATIENCE_S
 
     def _hopeful(self, peer: Peer, now: float, chunk_s: float) -> bool:
-        """Return whether `peer`, another downloading process, is likely to finish its share soon.
+        """Return whether `peer`, another downloading process, will probably have its assigned chunks soon.
 
-        If so, this process waits and gets those chunks from `peer`. Otherwise the remaining processes take
-        over that share.
+        If so, this process waits and gets those chunks from `peer`. Otherwise those chunks are reassigned to
+        the remaining processes.
         """
         patience_s = max(PATIENCE_S, 4 * chunk_s)
         got = int(peer.have.sum())

@@ -25,9 +25,9 @@ from transport.joiner.swarm import Peer
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
 
 POLL_S: Final = 2.0
-"""How many seconds a source may wait before it answers that it has nothing to send.
+"""How many seconds a source may keep a request waiting while it has nothing to send.
 
-This is long polling: the source can answer as soon as it has something.
+This is long polling: the source answers as soon as it has data, or after this time at the latest.
 """
 PAUSE_S: Final = 0.05
 MAX_PAUSE_S: Final = 1.0
@@ -39,10 +39,10 @@ MAX_LOST: Final = 3
 The count is reset whenever the source delivers a complete chunk.
 """
 WATCH_S: Final = 0.01
-"""How long to pause between two requests for a peer's download progress, in seconds per peer.
+"""The pause in seconds between two requests for a peer's download progress, if there is one peer.
 
-Processes that download the same state ask each other which chunks they have. With more peers, the pause is
-longer. A peer delays its answer until it has new chunks.
+Processes that download the same state ask each other which chunks they have. The pause is multiplied by the
+number of peers. A peer delays its answer until it has new chunks.
 """
 VERSION_GRACE_S: Final = 0.5
 """How many seconds a source may offer the wrong version before it is dropped.
@@ -170,7 +170,7 @@ class Worker:
                 self.context.wait(left)
 
     def _is_needed(self) -> bool:
-        """Return whether the download has enough chunks for this source to be used as well."""
+        """Return whether the state has enough chunks to occupy this source and all sources before it."""
         ledger = self.context.ledger
         return ledger is not None and self.source.turn < ledger.num_chunks
 

@@ -1,9 +1,9 @@
 """Serve one connection: read requests and send responses, within size and time limits.
 
-Data is sent in pieces that take a few milliseconds each. A caller that wants to modify the published tensors
-therefore waits only for the current piece, not for a slow client's whole download. A client on the same host
-receives the memory addresses of the data and reads the data directly. `routes.py` decides the content of each
-response.
+Data is sent in small pieces, each within a few milliseconds. A caller that wants to modify the published
+tensors therefore waits only for the current piece, not for a slow client's whole download. A client on the
+same host receives the memory addresses of the data and reads the data directly. `routes.py` decides the
+content of each response.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ LIVE_S: Final = 0.004
 """How many seconds one socket send may block while it reads from the published tensors.
 
 The tensors must not change during a send, so `withdraw` waits for the send to end. A slow client usually
-delays `withdraw` by this long, and never by more than twice as long.
+delays `withdraw` by this time, and at most by twice this time.
 """
 _NOTHING: Final = Request("", "", {}, {})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The limits of one server."""
+    """The connection limit and the timeouts of the HTTP server that serves a state."""
 
     connections: int = 256
     head_s: float = 5.0

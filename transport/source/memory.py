@@ -1,4 +1,4 @@
-"""Track the readers of served memory, which must not change until the last reader has released it."""
+"""Track which clients are reading the published tensors, so that the tensors are not modified too early."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class Memory:
 
     @contextlib.contextmanager
     def reading(self, cut: Callable[[], None]) -> Iterator[Memory]:
-        """Register a reader for the duration of the `with` block, so that the memory is not modified.
+        """Register a reader for the duration of the `with` block, so that `close` waits for the read.
 
         `cut` is a callback that aborts the read. `close` calls it from another thread if the read takes too
         long.

@@ -22,11 +22,11 @@ from transport.source.publication import Publication
 from transport.state.manifest import Block, TensorEntry, describe, find
 
 OFFER: Final = "~ahead"
-"""The reserved version name for downloading tensors that the server's process is still using."""
+"""The special version name under which a process serves tensors that it is still using."""
 
 
 class Offered(Protocol):
-    """The memory of one offered tensor. The server's threads call these methods."""
+    """A tensor that peers may copy while this process keeps using it. Server threads call its methods."""
 
     @property
     def nbytes(self) -> int:

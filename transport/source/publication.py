@@ -1,7 +1,7 @@
 """Hold the data that a process offers to clients.
 
-The data is the process's published state, or the verified chunks of a state that the process is itself still
-fetching.
+Usually the data is a state that the process has published. A process that is still fetching a state can also
+offer the chunks that it has verified so far.
 
 Clients read directly from the original tensors until `withdraw` is called. After that, fetches in progress
 read from a copy of the chunks that they still need (the owed chunks). Checksums are computed on first
@@ -49,14 +49,14 @@ ANSWER_S: Final = 0.25
 The server then replies with the checksums that it has, and the client asks again for the rest.
 """
 MAX_PARTS: Final = 16
-"""How many partial downloads of a state the server caches checksums for.
+"""The maximum number of subsets of one state whose checksums the server caches.
 
-A client that already has some of the state downloads only the missing part.
+A client requests a subset when it already has the rest of the state.
 """
 
 
 class Sending(NamedTuple):
-    """A transfer of a state over a process group, which the sender has accepted."""
+    """The sender's reply when it agrees to send its state over a process group."""
 
     rank: int
     """The source's rank in the group."""
@@ -123,9 +123,9 @@ class Publication:
         return pieces_of(self.manifest)
 
     def part(self, choice: str) -> ServedPart:
-        """Return the subset of the state that a client has requested.
+        """Return the subset of the state that a client has requested with the encoded bitmap `choice`.
 
-        Raise `ValueError` if the request is malformed.
+        Raise `ValueError` if `choice` is malformed.
         """
         with self._changed:
             if choice not in self._parts:
@@ -197,9 +197,9 @@ class Publication:
     def have(self, known: int, wait_s: float) -> bytes:
         """Tell a client which chunks this process can serve, as a bitmap.
 
-        `known` is the number of chunks that the client already knows to be here. The method waits up to
-        `wait_s` seconds for more chunks than that. In the bitmap, the first chunk is the highest bit of the
-        first byte.
+        `known` is the number of available chunks that the client saw last time. The method first waits up to
+        `wait_s` seconds until more chunks are available. In the bitmap, the first chunk is the highest bit of
+        the first byte.
         """
         with self._changed:
             self._changed.wait_for(lambda: self.retired or self._have.sum() > known, wait_s)
@@ -208,7 +208,7 @@ class Publication:
             return np.packbits(self._have).tobytes()
 
     def retire(self) -> None:
-        """Refuse new fetches of this publication."""
+        """Refuse new downloads of this state. Downloads that have already started can continue."""
         with self._changed:
             self.retired = True
             self._changed.notify_all()
@@ -217,8 +217,8 @@ class Publication:
         """Stop serving from the original tensors, and wait until no client reads them.
 
         Downloads may still be running. If `keep` is true and there is enough memory, the data that they still
-        need is copied, and they continue from the copy. The result is then True. Otherwise they get `grace_s`
-        seconds to finish before they are disconnected.
+        need is copied, and they continue from the copy. Otherwise the downloads get `grace_s` seconds to
+        finish before they are disconnected. Return whether they continue from a copy.
         """
         live, kept = self.memory, False
         if keep and (owed := self.visits.owed()).any():
@@ -262,7 +262,11 @@ class Publication:
         return True
 
     def manifest_json(self, memory: Memory, *, hashes: bool | None) -> bytes:
-        """Return the manifest as JSON. If `hashes` is None, include the checksums only for a small state."""
+        """Return the manifest, which describes the state, as JSON.
+
+        `hashes` says whether to include the chunks' checksums. With None, they are included only if the state
+        is small.
+        """
         manifest = self.manifest
         with_hashes = manifest.size <= INLINE_HASHES if hashes is None else hashes
         raw = self._manifests.get(with_hashes)
@@ -352,8 +356,8 @@ class Board:
     ) -> Publication | None:
         """Find the published state with which to answer a request for `version`.
 
-        If another version is published instead, return that one. If nothing is published, wait up to
-        `timeout_s` seconds. Return None if there is still nothing.
+        If only a different version is published, the result is that version, so that the caller can report
+        the mismatch. If nothing is published within `timeout_s` seconds, the result is None.
         """
 
         offer = self.offer
@@ -382,7 +386,7 @@ class Board:
         return retired
 
     def remove(self, publication: Publication) -> None:
-        """Stop serving a publication entirely."""
+        """Stop serving a published state, and disconnect the clients that are still downloading it."""
         with self._changed:
             self._here.remove(publication)
         publication.memory.close(0.0)
@@ -391,7 +395,7 @@ class Board:
     def linger(self, publication: Publication, linger_s: float) -> None:
         """Keep serving a withdrawn state for a while, so that running downloads can finish.
 
-        A background thread removes `publication` once its clients have left. It does so after `linger_s`
+        A background thread removes `publication` when its clients have disconnected, or after `linger_s`
         seconds at the latest.
         """
 

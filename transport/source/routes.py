@@ -1,7 +1,7 @@
 """Compute the response to each HTTP request.
 
-This module uses no sockets: it maps a request to a response, whose body is a range of live memory or a few
-bytes. All routes are under `/v1/<version>/`, where the version is percent-encoded:
+This module uses no sockets: it maps a request to a response, whose body is either a short message or a byte
+range of the published tensors. All routes are under `/v1/<version>/`, where the version is percent-encoded:
 
     manifest[?hashes=0|1]    the description of the state; see `state/manifest.py`
     hashes?first=a&last=b    the checksums of chunks a up to b, 16 bytes each
@@ -14,9 +14,9 @@ bytes. All routes are under `/v1/<version>/`, where the version is percent-encod
     probes?of=c&first=a      the same, but each checksum covers only a few bytes of its piece
     have?known=n             a bitmap of the available chunks, once there are more than n
 
-A joiner answers `have`, and answers `data` for the chunks that it has verified.
-With `?part=c`, the routes `data`, `hashes` and `sent` serve only the chosen pieces, concatenated.
-On any route, `?wait=s` waits up to `s` seconds for a state to be published.
+A process that is still fetching the state serves only two routes: `have`, and `data` for its verified chunks.
+With `?part=c`, the routes `data`, `hashes` and `sent` serve only the chosen pieces, concatenated. On any
+route, `?wait=s` waits up to `s` seconds for a state to be published.
 """
 
 from __future__ import annotations
@@ -362,7 +362,7 @@ def _lists(condition: str, etag: str) -> bool:
 def parse_range(spec: str, size: int) -> tuple[int, int] | tuple[()] | None:
     """Parse an HTTP `Range` header that names one byte range, and return the range as `(start, end)`.
 
-    Return `()` if the range lies outside the content, and None if the header should be ignored.
+    The result is `()` if the range lies outside the content, and None if the header should be ignored.
     """
     unit, _, span = spec.partition("=")
     first, dash, last = span.strip().partition("-")

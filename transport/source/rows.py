@@ -44,16 +44,16 @@ class Rows:
 
     @property
     def count(self) -> int:
-        """Return the number of runs."""
+        """Return the number of contiguous byte ranges (runs) that make up the tensor slice."""
         return math.prod(n for n, _ in self.dims)
 
     @property
     def end(self) -> int:
-        """Return the offset just past the last byte of the last run."""
+        """Return the offset just past the last byte of the tensor slice."""
         return self.offset + self.run + sum((n - 1) * distance for n, distance in self.dims)
 
     def part(self, start: int, end: int) -> Rows:
-        """Return a `Rows` object for only the bytes from `start` to `end` of this one."""
+        """Return the description of a smaller range: bytes `start` to `end` of the selected data."""
         return replace(self, skip=self.skip + start, length=end - start)
 
 

@@ -27,7 +27,7 @@ HAVE: Final = "x-have"
 The value is a bitmap in base64. The server uses it to work out which data the client still needs.
 """
 MAX_LISTED: Final = 1 << 16
-"""The largest number of chunks for which a client reports its download progress.
+"""The maximum number of chunks in a state for which clients still report which chunks they have.
 
 The report is a request header with one bit per chunk. With more chunks, the header would be too long.
 """

@@ -34,18 +34,18 @@ _KINDS: Final = {layout: kind for kind, layout in _LAYOUTS.items()}
 
 
 class InPlace(NamedTuple):
-    """A marker for a tensor subclass instance that was filled in place, and so need not be rebuilt.
+    """A marker that an existing tensor subclass instance received its data in place.
 
-    Such an instance wraps ordinary tensors, which are received one by one. The marker replaces the first of
-    them in the list of received tensors. When the state is reassembled, the marker selects the existing
-    instance.
+    Such an instance wraps ordinary tensors, which are received one by one. In the list of received tensors,
+    this marker replaces the first wrapped tensor. `put_together` then returns the existing instance instead
+    of building a new one.
     """
 
     tensor: torch.Tensor
 
 
 def kind_of(tensor: torch.Tensor) -> str | None:
-    """Return the kind of a sparse, quantized or wrapper-subclass tensor, or None for any other tensor."""
+    """Return the kind of a tensor: "subclass", "quantized", a sparse layout such as "coo", or else None."""
     if isinstance(tensor, DTensor) or tensor.is_nested:
         return None
     if type(tensor) is not torch.Tensor and is_traceable_wrapper_subclass(tensor):

@@ -73,7 +73,7 @@ class Destination:
 
     @torch.no_grad()
     def __init__(self, manifest: Manifest, into: object, device_spare: int = 0) -> None:
-        """Check that the local state `into` matches the incoming one, and plan where to write the data.
+        """Check that the local state `into` matches the incoming state, and plan where to write the data.
 
         A GPU tensor needs a temporary buffer if its strides differ from the sender's. Such buffers are
         allocated on the GPU up to a total of `device_spare` bytes. Any further buffers are in host memory.
@@ -112,7 +112,8 @@ class Destination:
     def memories(self, *, new: bool) -> list[torch.Tensor | None]:
         """Return the memory that receives each block of incoming bytes.
 
-        With `new=False`, the entry for a newly allocated buffer is None, because it holds no data yet.
+        With `new=False`, only the memory of existing tensors is returned. The entry is None for a block that
+        is received into a newly allocated buffer.
         """
         return [home.memory if new or not home.is_new else None for home in self._homes]
 

@@ -1,4 +1,4 @@
-"""Describe a state without copying it, and write it to or read it from a safetensors file.
+"""Encode a state as bytes without copying its tensors, and convert it to and from a safetensors file.
 
 `encode` copies only tensors that have gaps between their elements. `Encoded.views` yields any byte range of
 the encoded state directly from the tensors' memory. A file stores each tensor separately and in row-major
@@ -113,10 +113,11 @@ class Encoded(DeprecatedEncodedNames):
 
 @torch.no_grad()
 def encode(state: object, *, version: str = "", chunk_bytes: int = DEFAULT_CHUNK) -> Encoded:
-    """Describe a state (nested dicts, lists, tensors, numbers, strings …) without copying its tensors.
+    """Prepare a state for sending or for writing to a file, without copying its tensors.
 
-    Equal states give equal bytes. A value that has no encoding raises `UnsupportedState`, a TypeError
-    that names its path.
+    The state may consist of nested dicts, lists, tensors, numbers, strings and similar values. Equal states
+    give equal bytes. For a value that cannot be encoded, raise `UnsupportedState` (a TypeError) with the
+    value's path in the state.
     """
     tree, leaves = flatten(state)
     blocks, memories, tensors = lay_out(leaves)
@@ -124,7 +125,7 @@ def encode(state: object, *, version: str = "", chunk_bytes: int = DEFAULT_CHUNK
 
 
 def file_header(manifest: Manifest) -> bytes:
-    """Return the header of the safetensors file that a manifest describes: length, JSON and padding."""
+    """Return the safetensors header (length, JSON and padding) for the state that `manifest` describes."""
     if manifest.file_header is not None:
         given = manifest.file_header.encode()
         return len(given).to_bytes(8, "little") + given
@@ -155,7 +156,7 @@ def safetensors_header(
 def decode(data: bytes | bytearray | memoryview, into: object = None) -> object:
     """Rebuild the state from a safetensors file that `encode` made, reusing the tensors in `into`.
 
-    Raises `MalformedState` when the file was not made by `encode` or is damaged in its structure.
+    Raise `MalformedState` if the file was not made by `encode`, or if its header or length is invalid.
     """
     raw = memoryview(data).cast("B")
     length = int.from_bytes(raw[:8], "little")

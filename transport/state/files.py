@@ -62,7 +62,7 @@ def open_file(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUN
 
 
 def map_file(path: Path) -> torch.Tensor:
-    """Memory-map a file that is not empty, and return it as a tensor of bytes."""
+    """Memory-map a file, and return it as a uint8 tensor. The file must not be empty."""
     # The mapping is private and writable because torch requires that. It is not reserved, so the file may be
     # larger than the available memory.
     flags, access = mmap.MAP_PRIVATE | _NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE

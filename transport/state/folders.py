@@ -43,7 +43,7 @@ Each memory-mapped file occupies a file descriptor.
 def open_folder(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUNK) -> Encoded:
     """Return the files in a folder and its subfolders as a state that can be published.
 
-    Symbolic links are followed, since a snapshot in the Hugging Face cache consists of them.
+    Symbolic links are followed, because a model's folder in the Hugging Face cache consists of such links.
     """
     files = sorted((file.relative_to(path).as_posix(), file) for file in files_of(Path(path)))
     if not files:
@@ -83,7 +83,7 @@ def _read(file: Path) -> torch.Tensor:
 
 
 def _check_name(name: str) -> None:
-    """Raise `MalformedState` unless a name is a plain relative path, which stays inside the folder."""
+    """Check that a file name is a relative path that stays inside the folder, or raise `MalformedState`."""
     if not name.isprintable() or "\\" in name or any(part in ("", ".", "..") for part in name.split("/")):
         raise MalformedState(f"the file name {name[:200]!r} is not a plain path inside the folder")
 

@@ -279,7 +279,7 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
 
 
 def _check_tree(manifest: Manifest) -> None:
-    """Raise `MalformedState` unless `manifest.tree` refers to each tensor exactly once."""
+    """Check that the state's structure refers to each tensor exactly once, or raise `MalformedState`."""
     seen = bytearray(len(manifest.tensors))
     stack: list[Any] = [manifest.tree]
     while stack:

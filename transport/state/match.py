@@ -96,12 +96,13 @@ class _Matcher:
         self._dtensors: dict[tuple[object, ...], DTensor] = {}
         """Examples of the local state's DTensors, keyed by mesh shape and placements.
 
-        An incoming DTensor that does not exist here is created on the device mesh of such an example.
+        If an incoming DTensor does not exist locally, it is created on the device mesh of the matching
+        example.
         """
         self._counterparts: dict[tuple[object, ...], torch.Tensor] = {}
-        """Maps the shape and sharding of an incoming DTensor to a local tensor that receives such a DTensor.
+        """The local tensors that receive DTensors, keyed by the DTensor's shape and sharding at the source.
 
-        An incoming tensor that does not exist locally is then created with the sharding of that local tensor.
+        If an incoming DTensor does not exist locally, it gets the sharding of the local tensor with its key.
         """
 
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
@@ -238,8 +239,8 @@ class _Matcher:
     def _make_resharded(self, entry: TensorEntry, target: Target, theirs: DistSpec) -> None:
         """Allocate an incoming DTensor that does not exist locally, when the two sides shard differently.
 
-        The local sharding is copied from another tensor that has the same shape and sharding at the source.
-        For example, an optimizer's state gets the sharding of its parameter.
+        If two tensors have the same shape and sharding at the source, they get the same sharding locally. For
+        example, an optimizer's state gets the sharding of its parameter.
         """
         like = self._counterparts.get(_sharding(theirs))
         if like is None:

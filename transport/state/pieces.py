@@ -80,7 +80,7 @@ def dump_choice(chosen: Sequence[bool]) -> str:
 
 
 def parse_choice(text: str, count: int) -> list[bool]:
-    """Decode the result of `dump_choice`. Raise `ValueError` unless it has `count` flags."""
+    """Decode the text from `dump_choice` into `count` booleans; raise `ValueError` if it is invalid."""
     try:
         raw = base64.b64decode(text, b"-_", validate=True)
     except binascii.Error as error:

@@ -18,7 +18,7 @@ from transport.state.tensors import memory_view
 
 PIECE: Final = 8 << 20
 RING: Final = 16
-"""The number of host buffers that one download to a GPU normally uses at most.
+"""The soft limit on the number of host buffers for one download to a GPU.
 
 Each connection needs one buffer for the chunk that it is receiving. A few more buffers hold received chunks
 that are waiting for their checksums.

@@ -75,7 +75,8 @@ def as_shard_of(like: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
     Use this for a copy of a DTensor's local shard, such as one in host memory. The copy is then sent and
     resharded like the DTensor itself.
 
-    Return `tensor` unmarked if `like` is not a DTensor, or if its local shard has a different shape.
+    If `like` is not a DTensor, or its local shard differs in shape from `tensor`, the result is `tensor`
+    itself.
     """
     if not isinstance(like, DTensor) or like.to_local().shape != tensor.shape:
         return tensor
@@ -110,7 +111,7 @@ def dist_spec(value: DTensor) -> DistSpec:
 
 
 def _is_one_run(value: DTensor, at: int) -> bool:
-    """Return whether the placement at index `at` is a `_StridedShard` with a contiguous local shard.
+    """Return whether `value.placements[at]` is a `_StridedShard` that gives each rank one contiguous slice.
 
     This is the case for FSDP on top of tensor parallelism. torch uses `_StridedShard` there only to express
     that the inner mesh dimension is split first.
