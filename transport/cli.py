@@ -127,7 +127,7 @@ def _token(args: argparse.Namespace) -> str:
     # Editors add a byte order mark, and env files keep the quotes that a shell would remove.
     token = re.sub(r"""\A(["'])((?:(?!\1).)*)\1\Z""", r"\2", token.removeprefix("\ufeff").strip()).strip()
     if args.token_file is not None and not token:
-        raise _Usage(f"{args.token_file} holds no token")
+        raise _Usage(f"--token-file {args.token_file} is empty; it must contain the token")
     if not token.isascii() or (token and not token.isprintable()):
         raise _Usage(f"the token in {args.token_file or VARIABLE} must be one line of printable ASCII")
     return token
@@ -140,7 +140,7 @@ def _serve(args: argparse.Namespace) -> int:
     host, colon, port = args.listen.rpartition(":")
     host = host.strip("[]")
     if not colon or not host or not port.isdecimal() or int(port) > 65535:
-        raise _Usage(f"--listen {args.listen}: give HOST:PORT, for instance 127.0.0.1:4242")
+        raise _Usage(f"--listen must have the form HOST:PORT, such as 127.0.0.1:4242, not {args.listen}")
     advertise = args.advertise or (socket.gethostname() if host in ("0.0.0.0", "::") else None)
     given = _token(args)
     token = given or secrets.token_urlsafe(24)
@@ -210,12 +210,14 @@ def _fetch(args: argparse.Namespace) -> int:
         raise _Usage("--streams and --timeout must be positive")
     named = {version for _, version in found if version is not None} | ({args.version} - {None})
     if len(named) > 1:
-        raise _Usage(f"one version can be fetched at a time, not {' and '.join(sorted(named))}")
+        raise _Usage(
+            f"the arguments name the versions {' and '.join(sorted(named))}; fetch one version at a time"
+        )
     token = _token(args)
     if not token and sys.stdin.isatty() and not args.json:
         token = getpass.getpass("token: ").strip()
     if not token:
-        raise _Usage(f"no token: set {VARIABLE} or give --token-file")
+        raise _Usage(f"fetching requires the source's token; set {VARIABLE} or pass --token-file")
     shown: AbstractContextManager[Bar | None] = nullcontext() if args.json else Bar(sys.stderr)
     with shown as bar:
         done = download(

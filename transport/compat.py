@@ -39,7 +39,10 @@ class DeprecatedHTTPNames:
         """Fetch a state, as `fetch` does."""
         deprecated("HTTPTransport.fetch_with", "use fetch")
         if ahead is not None:
-            raise TypeError("ahead must be None; use DistributedTransport to receive over a process group")
+            raise TypeError(
+                "the argument `ahead` of fetch_with must be None; "
+                "to receive over a process group, use DistributedTransport"
+            )
         return self.fetch(sources, version, into, **options)
 
 

@@ -419,7 +419,7 @@ def _aborted(version: str) -> TransportAborted:
 
 def _check_token(token: str) -> None:
     if not token or not token.isascii() or not token.isprintable() or token != token.strip():
-        raise ValueError("the token must be printable ASCII and must not be empty")
+        raise ValueError("the token must be non-empty printable ASCII without leading or trailing spaces")
 
 
 def _netloc(host: str, port: int) -> str:

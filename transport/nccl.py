@@ -170,7 +170,7 @@ class Message:
             if self.launcher.error is not None:
                 raise ConnectionError(self.launcher.error)
             if self.is_peer_gone():
-                raise ConnectionError(f"rank {self.peer} has exited or has given up the transfer")
+                raise ConnectionError(f"rank {self.peer} has exited or has abandoned the state transfer")
             if time.monotonic() > until:
                 return False
         return True

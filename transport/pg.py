@@ -107,7 +107,7 @@ class Group:
         if timeout_s <= 0:
             raise ValueError("timeout_s must be positive")
         if device is not None and abort is None:
-            raise ValueError("a group with a `device` needs an `abort` function")
+            raise ValueError("a Group with a `device` uses NCCL and needs an `abort` function; pass `abort`")
         self.launcher = None if device is None else Launcher(peers, torch.device(device))
         """The thread that sends and receives on an NCCL group, or None for a group that sends host memory."""
         self.name, self.rank, self.size = name, rank, size
@@ -373,7 +373,7 @@ def _receive_on_device(
     expected = _device_seal(tag)
     (seal,) = group.move(begin, source, tag, [torch.zeros_like(expected)], context.deadline)
     if not torch.equal(seal, expected):
-        group.cut("the last message is not the source's confirmation")
+        group.cut("the source did not confirm that its tensors stayed unchanged during the transfer")
         raise Lost("the source did not confirm the data that it sent over the process group")
 
 

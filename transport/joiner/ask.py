@@ -55,7 +55,9 @@ def ask(
     if reply.status == 404:
         raise NotPublished
     if reply.status == 412 and "etag" in reply.headers:
-        raise OtherLayout("the source's state has a different layout than the other sources' state")
+        raise OtherLayout(
+            "this source's tensors differ in name, shape or layout from those of the other sources"
+        )
     if reply.status == 412:
         raise _other(detail)
     if reply.status == 503:

@@ -235,7 +235,12 @@ class Fetch:
         except (Over, *TROUBLE) as error:
             with context.changed:
                 self._raise_if_hopeless()
-            logger.info("fetching the rest of version %s over HTTP: %s", self.version, error)
+            logger.info(
+                "the transfer of state version %s over the process group failed, "
+                "so the rest is fetched over HTTP: %s",
+                self.version,
+                error,
+            )
             return False
         finally:
             source.num_busy = 0
@@ -318,7 +323,7 @@ class Fetch:
             slow = self._meter.look(time.monotonic(), floor)
         for address, rate in slow:
             logger.warning(
-                "source %s sends %.1f MB/s of version %s, less than the expected %.1f MB/s",
+                "source %s is slow: it sends %.1f MB/s of version %s, less than the expected %.1f MB/s",
                 address,
                 rate / 1e6,
                 self.version,

@@ -51,7 +51,8 @@ class Reuse:
             if number * ledger.chunk >= arrived or not self._compare(ledger, destination, number):
                 break
         logger.info(
-            "%d of %d MB of version %s were already present; the comparison took %.3f s",
+            "%d of %d MB of state version %s arrived intact before the transfer over the process group "
+            "failed; verifying them took %.3f s",
             self._context.bytes_kept // 10**6,
             ledger.size // 10**6,
             self._context.version,

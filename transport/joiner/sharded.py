@@ -65,7 +65,9 @@ class ShardedFetch:
             manifests = self._side_by_side([fetch.open for fetch in self._fetches])
             for number, (one, other) in enumerate(zip(manifests[::2], manifests[1::2], strict=True)):
                 if one.etag != other.etag:
-                    raise VersionMismatch(f"the sources of shard {number} have different layouts")
+                    raise VersionMismatch(
+                        f"the sources of shard {number} disagree about its tensors' names, shapes or layout"
+                    )
             resharding = Resharding(manifests[::2], self._into, prefer=self._prefer)
             parts = zip(self._fetches, itertools.chain(*resharding.selections), strict=True)
             self._side_by_side([partial(_receive, fetch, selection) for fetch, selection in parts])

@@ -107,11 +107,13 @@ class Worker:
             return
         except NotPublished:
             if source.ready:
-                context.kill(source, SourceError("the source has withdrawn the version during the fetch"))
+                context.kill(
+                    source, SourceError("the source has withdrawn its state before the fetch finished")
+                )
             context.note(source, "has published nothing yet", PAUSE_S)
             return
         except Overdue:
-            context.note(source, "was too slow to send its share", MAX_PAUSE_S)
+            context.note(source, "was too slow to send the requested data", MAX_PAUSE_S)
         except wire.Stalled:
             source.total_stalls += 1
             source.num_stalls += self._is_news()
@@ -194,7 +196,9 @@ class Worker:
                     context.etag, context.manifest, context.reference = manifest.etag, manifest, source
                     context.changed.notify_all()
             if manifest.etag != context.etag:
-                raise OtherLayout("the source's state has a different layout than the other sources' state")
+                raise OtherLayout(
+                    "this source's tensors differ in name, shape or layout from those of the other sources"
+                )
         else:
             etag = {"If-Match": f'"{context.etag}"'}
             ask(link, context.version, f"data?{query}", etag, method="HEAD", wait_s=wait_s)
@@ -244,9 +248,11 @@ class Worker:
         reply = ask(link, context.version, query, wait_s=wait_s)
         raw = checked_body(link, reply, SMALL_BODY)
         if reply.headers.get("etag") != f'"{manifest.etag}"':
-            raise OtherLayout("the other joiner's state has a different layout than the sources' state")
+            raise OtherLayout(
+                "this peer is downloading tensors that differ in name, shape or layout from the source's"
+            )
         if len(raw) != -(-manifest.num_chunks // 8):
-            raise Garbled("the other joiner sent a chunk bitmap of the wrong length")
+            raise Garbled("the peer's list of the chunks that it has downloaded has the wrong length")
         have = np.unpackbits(np.frombuffer(raw, np.uint8), count=manifest.num_chunks).astype(np.bool_)
         with context.changed:
             peer.update(have, time.monotonic())

@@ -225,7 +225,12 @@ class Publication:
             try:
                 kept = live.copy is not None or self._keep(owed)
             except (OSError, MemoryError) as error:
-                logger.warning("cannot copy version %s for the fetches in progress: %s", self.version, error)
+                logger.warning(
+                    "cannot keep a copy of state version %s, "
+                    "so peers that are still downloading it may be disconnected: %s",
+                    self.version,
+                    error,
+                )
         if not kept or self.memory is not live:
             live.close(grace_s, answers=not kept)
         return kept
@@ -239,7 +244,8 @@ class Publication:
         free, need = available_memory() - MARGIN, int(owed.sum()) * self.manifest.chunk
         if need > free:
             logger.warning(
-                "there is not enough memory to copy version %s so that unfinished fetches can continue: "
+                "there is not enough memory to keep a copy of state version %s, "
+                "so peers that are still downloading it may be disconnected: "
                 "the copy needs %d MiB, but only %d MiB are free",
                 self.version,
                 need >> 20,
@@ -254,7 +260,7 @@ class Publication:
             self.hashes(chunk, chunk + 1, live)
         self._have, self.memory = owed, copy
         logger.info(
-            "kept %d MiB of version %s for the fetches in progress; copying them took %.3f s",
+            "copied %d MiB of state version %s so that peers can finish downloading it; the copy took %.3f s",
             need >> 20,
             self.version,
             time.monotonic() - begun,

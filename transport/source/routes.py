@@ -174,7 +174,11 @@ def respond(request: Request, token: str, board: Board) -> Response:
 def _part(what: str, request: Request, publication: Publication) -> Response:
     # `Visits` counts the chunks of the whole state. It keeps all of them for a fetch that lists none.
     if what not in _PART_ROUTES or not request.headers.get(FETCH) or HAVE in request.headers:
-        return error(400, f"a part needs the header {FETCH}, no {HAVE}, and the route data, hashes or sent")
+        return error(
+            400,
+            f"a request with `part` must use the route data, hashes or sent, "
+            f"must have the header {FETCH}, and must not have the header {HAVE}",
+        )
     try:
         part = publication.part(request.query["part"])
     except ValueError as why:
@@ -204,9 +208,11 @@ def _hashes(request: Request, publication: Content) -> Response:
     try:
         first, last = int(request.query.get("first", "0")), int(request.query.get("last", str(total)))
     except ValueError:
-        return error(400, "first and last must be numbers")
+        return error(400, "the query parameters `first` and `last` must be integers")
     if not 0 <= first <= last <= total or last - first > MAX_HASHES:
-        return error(400, f"ask for at most {MAX_HASHES} of the chunks 0 to {total}")
+        return error(
+            400, f"`first` and `last` must select at most {MAX_HASHES} chunks in the range 0 to {total}"
+        )
     with publication.memory.reading(lambda: None) as memory:
         raw = publication.hashes(first, last, memory)
     return _checked(raw)
@@ -247,7 +253,7 @@ def _sent(request: Request, publication: Content) -> Response:
     try:
         to, tag = int(query.get("to", "")), int(query.get("tag", ""))
     except ValueError:
-        return error(400, "to and tag must be numbers")
+        return error(400, "the query parameters `to` and `tag` must be integers")
     send = publication.sender
     sending = None if send is None else send(publication, query.get("group", ""), to, tag)
     if sending is None:
@@ -287,7 +293,7 @@ def _have(request: Request, publication: Publication) -> Response:
     try:
         known = int(request.query.get("known", "-1"))
     except ValueError:
-        return error(400, "known must be a number")
+        return error(400, "the query parameter `known` must be an integer")
     response = _checked(publication.have(known, _wait_s(request)))
     response.headers["ETag"] = f'"{publication.manifest.etag}"'
     return response

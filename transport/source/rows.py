@@ -92,13 +92,20 @@ def parse(text: str, size: int) -> list[Rows]:
     for part in text.split(";", MAX_ITEMS):
         numbers = [int(number) for number in part.split(",", 4 + 2 * MAX_DIMS)]
         if len(numbers) < 4 or len(numbers) % 2 or any(not 0 <= n < 1 << 62 for n in numbers):
-            raise ValueError("rows must consist of offset, run, skip, length and (count, distance) pairs")
+            raise ValueError(
+                "each tensor slice in a `rows` request must be a list of non-negative integers: "
+                "offset, run, skip, length, and a count and a stride for each dimension"
+            )
         offset, run, skip, length, *rest = numbers
         rows = Rows(offset, run, skip, length, tuple(zip(rest[::2], rest[1::2], strict=True)))
         if not length or not run or any(n < 1 for n, _ in rows.dims) or rows.end > size:
-            raise ValueError("the rows are empty or extend beyond the data")
+            raise ValueError(
+                "a tensor slice in the `rows` request is empty or extends beyond the state's data"
+            )
         if not skip + length <= run * rows.count <= MAX_BYTES:
-            raise ValueError("the rows contain fewer bytes than requested, or exceed the size limit")
+            raise ValueError(
+                "a tensor slice in the `rows` request has fewer bytes than requested, or is too large"
+            )
         items.append(rows)
     if sum(rows.length for rows in items) > MAX_BYTES:
         raise ValueError(f"a request may ask for at most {MAX_BYTES} bytes")

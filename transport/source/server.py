@@ -88,7 +88,7 @@ class Server:
                 if not unauthorized or len(self._connections) >= 2 * self._limits.connections:
                     sock.close()
                     logger.warning(
-                        "refused a connection: the limit of %d connections is reached",
+                        "the state server refused a connection because it has reached its limit of %d",
                         self._limits.connections,
                     )
                     return
@@ -99,7 +99,9 @@ class Server:
         try:
             connection.task = self._pool.start(connection.run, "transport-serve")
         except RuntimeError as err:
-            logger.warning("cannot start a thread for a connection: %s", err)
+            logger.warning(
+                "the state server closed a new connection because it cannot start a thread: %s", err
+            )
             self._forget(connection)
             sock.close()
 

@@ -93,7 +93,10 @@ def put_together(kind: str, details: dict[str, Any], parts: Mapping[str, Any]) -
             return first.tensor
         if isinstance(first, torch.Tensor) and kind_of(first) == SUBCLASS:
             return first  # an inner subclass has passed on the outermost tensor
-        raise MalformedState(f"a {details['type']} can only be received into an existing instance")
+        raise MalformedState(
+            f"the tensor subclass {details['type']} cannot be created automatically; "
+            "put an instance of it into the destination state"
+        )
     values = parts["values"]
     if kind == "quantized" and "scales" in parts:
         return torch._make_per_channel_quantized_tensor(

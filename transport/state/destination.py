@@ -282,7 +282,9 @@ def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
             shape, stride = tuple(tensor.shape), tensor.stride()
             if overlaps_itself(shape, stride) and not same_stride(shape, entry.strides, stride):
                 raise StateMismatch(
-                    entry.name, "the tensor's elements share memory here, but not at the source"
+                    entry.name,
+                    "the destination tensor's elements share memory (as after `expand`), "
+                    "but the source's do not; make the destination tensor contiguous",
                 )
             if not is_gapless(shape, stride):
                 continue  # its gaps may belong to another tensor

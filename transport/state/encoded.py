@@ -84,7 +84,7 @@ class Encoded(DeprecatedEncodedNames):
         the next piece.
         """
         if reader is not None:
-            deprecated("the reader of Encoded.views", "each thread has its own staging buffers")
+            deprecated("the argument `reader` of Encoded.views", "omit the argument, which has no effect")
         for number, low, high in find(self.manifest.blocks, start, end):
             memory = self._memories[number]
             if isinstance(memory, memoryview):
@@ -172,7 +172,9 @@ def decode(data: bytes | bytearray | memoryview, into: object = None) -> object:
     content = raw[8 + length :]
     size = dense_size(manifest) if is_converted else manifest.size
     if len(content) != size:
-        raise MalformedState(f"the file holds {len(content)} bytes of data instead of {size}")
+        raise MalformedState(
+            f"the file holds {len(content)} bytes of tensor data, but its header describes {size} bytes"
+        )
     if is_converted:
         content = from_dense(manifest, content)
     destination = Destination(manifest, into)

@@ -105,7 +105,9 @@ class FileSink:
     def __init__(self, path: str | Path) -> None:
         self.path = Path(path)
         if self.path.is_dir():
-            raise IsADirectoryError(f"{self.path} is a directory")
+            raise IsADirectoryError(
+                f"cannot save the download as {self.path}, which is a directory; choose a file name"
+            )
         self._part = self.path.with_name(f".{self.path.name[:200]}.{secrets.token_hex(4)}.part")
         # Create the file now, so that an unwritable directory is detected before anything is fetched.
         self._fd = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)

@@ -47,7 +47,7 @@ def open_folder(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CH
     """
     files = sorted((file.relative_to(path).as_posix(), file) for file in files_of(Path(path)))
     if not files:
-        raise MalformedState(f"{path} contains no file")
+        raise MalformedState(f"the folder {path} contains no files to serve")
     blocks: list[Block] = []
     tensors: list[TensorEntry] = []
     memories: list[torch.Tensor] = []

@@ -149,7 +149,9 @@ def held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
     tensor. Raise `StateMismatch` if the two disagree about the dtype or the global shape.
     """
     if theirs is None or theirs.dtype != first.dtype or theirs.whole_shape != first.whole_shape:
-        raise StateMismatch(first.name, "a shard lacks this tensor or has a different dtype or shape for it")
+        raise StateMismatch(
+            first.name, "the sending ranks disagree: one lacks this tensor or has a different dtype or shape"
+        )
     shape = theirs.whole_shape
     if theirs.dist is None:
         return Box((0,) * len(shape), shape)
@@ -244,8 +246,8 @@ def check(manifest: Manifest) -> None:
         end += block.nbytes
     if end != manifest.size or manifest.num_chunks > MAX_CHUNKS:
         raise MalformedState(
-            f"the manifest's data blocks add up to {end} bytes and its stated size is {manifest.size} bytes; "
-            "either these sizes differ, or the data has too many chunks"
+            f"the manifest has too many chunks, or its stated size ({manifest.size} bytes) "
+            f"differs from the total size of its data blocks ({end} bytes)"
         )
     for entry in manifest.tensors:
         _check_entry(entry, manifest.blocks)

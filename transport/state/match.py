@@ -139,7 +139,11 @@ class _Matcher:
         if kind != composite.SUBCLASS:
             return
         if not isinstance(value, torch.Tensor) or composite.kind_of(value) != kind:
-            raise StateMismatch(path, f"the source has a {details['type']}; create one here before fetching")
+            raise StateMismatch(
+                path,
+                f"the source has a {details['type']}, but the destination does not; "
+                "create one in the destination before fetching",
+            )
         own, parts = composite.take_apart(value, kind, path)
         if own != details or parts.keys() != nodes.keys():
             raise StateMismatch(path, f"the source has {details}, but the destination has {own}")
@@ -202,7 +206,10 @@ class _Matcher:
         if isinstance(value, torch.Tensor):
             raise StateMismatch(path, "the destination has a tensor, but the source has an array or bytes")
         if entry.dtype != "uint8" or len(entry.shape) != 1 or entry.dist is not None or entry.device != "cpu":
-            raise MalformedState(f"{entry.name!r} is not a flat array of bytes")
+            raise MalformedState(
+                f"the manifest must describe the array or bytes object {entry.name!r} "
+                "as a flat uint8 CPU tensor"
+            )
         if node[0] != "n":
             target.finish = partial(_bytes, bytes if node[0] == "B" else bytearray)
             return
@@ -231,8 +238,9 @@ class _Matcher:
                 if like is None:
                     raise StateMismatch(
                         entry.name,
-                        f"the source has a DTensor {target.dist.placements} on a mesh of shape "
-                        f"{target.dist.mesh_shape}, which cannot be created here; create it before fetching",
+                        f"the source has a DTensor with placements {target.dist.placements} on a mesh of "
+                        f"shape {target.dist.mesh_shape}. It cannot be created here, because no local "
+                        "DTensor has that sharding; add it to the destination before fetching",
                     )
                 target.finish = partial(_distributed, target.dist, like)
 
@@ -244,7 +252,11 @@ class _Matcher:
         """
         like = self._counterparts.get(_sharding(theirs))
         if like is None:
-            raise StateMismatch(entry.name, "the source has a DTensor; create it here before fetching")
+            raise StateMismatch(
+                entry.name,
+                "the source has a DTensor that this process lacks, and its local sharding "
+                "cannot be inferred; create it here before fetching",
+            )
         shard, ours = local_tensor(like, entry.name)
         target.memory = torch.empty(shard.shape, dtype=DTYPES[entry.dtype], device=shard.device)
         target.box, target.result = _box(entry.name, tuple(shard.shape), ours), target.memory

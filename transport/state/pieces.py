@@ -84,9 +84,9 @@ def parse_choice(text: str, count: int) -> list[bool]:
     try:
         raw = base64.b64decode(text, b"-_", validate=True)
     except binascii.Error as error:
-        raise ValueError("the choice of pieces is not valid base64") from error
+        raise ValueError("the bitmap that selects pieces of the state is not valid base64") from error
     if len(raw) != -(-count // 8):
-        raise ValueError(f"the choice must have one bit for each of the {count} pieces")
+        raise ValueError(f"the bitmap must have one bit for each of the state's {count} pieces")
     chosen: list[bool] = np.unpackbits(np.frombuffer(raw, np.uint8), count=count).astype(np.bool_).tolist()
     return chosen
 

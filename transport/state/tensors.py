@@ -60,7 +60,7 @@ def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec
             path, f"only dense strided tensors are supported (this tensor's layout is {value.layout})"
         )
     if value.device.type == "meta":
-        raise UnsupportedState(path, "a tensor on the meta device has no content")
+        raise UnsupportedState(path, "the tensor is on the meta device, so it has no data to send or save")
     tensor = value.detach()
     if type(tensor) is not torch.Tensor:
         tensor = tensor.as_subclass(torch.Tensor)

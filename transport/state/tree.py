@@ -189,7 +189,9 @@ class _Encoder:
             return [type(value).__name__, *(self.encode(bound, path, 0) for bound in bounds)]
         what = "functions and other callables" if callable(value) else "values"
         raise UnsupportedState(
-            path, f"{what} of type {type(value).__module__}.{type(value).__qualname__} cannot be encoded"
+            path,
+            f"{what} of type {type(value).__module__}.{type(value).__qualname__} cannot be encoded; "
+            "use tensors, numbers, strings, lists or dicts instead",
         )
 
     def _bytes(self, value: bytes | bytearray, path: str) -> list[Any]:
@@ -216,7 +218,9 @@ class _Encoder:
         factory = value.default_factory
         name = None if factory is None else getattr(factory, "__name__", "")
         if name is not None and _FACTORIES.get(name) is not factory:
-            raise UnsupportedState(path, f"defaultdict with the factory {factory!r} cannot be encoded")
+            raise UnsupportedState(
+                path, f"a defaultdict with the factory {factory!r} cannot be encoded; use a plain dict"
+            )
         return ["dd", name, *self.pairs(value, path, depth)]
 
     def pairs(self, value: dict[Any, Any], path: str, depth: int) -> list[Any]:
