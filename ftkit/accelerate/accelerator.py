@@ -29,7 +29,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     """Accelerate's `Accelerator`, where each process is one replica that may fail and rejoin.
 
     A step that fails changes nothing, and its batches are drawn again. Count epochs with
-    `accelerator.epochs(3)` instead of `range(3)`, so that a restarted replica continues in the running
+    `accelerator.epochs(3)` instead of `range(3)`, so that a restarted replica continues in the job's current
     epoch. `num_processes` is the number of replicas in the quorum. See docs/transformers.md.
 
     Args:
@@ -37,7 +37,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         settings: its keyword arguments, and those of `ftkit.Manager`, such as `min_replicas` and `etcd`.
 
     Raises:
-        ConfigError: an option cannot work over replicas; docs/options.md lists them.
+        ConfigError: ftkit does not support one of the options; see docs/options.md.
     """
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
@@ -85,7 +85,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def is_main_process(self) -> bool:
         """Whether this replica prints, logs and saves.
 
-        The value is always False while the other replicas train without this one.
+        The value is False while this replica is excluded from the quorum, because its state is then outdated.
         """
         prepared = self.__dict__.get("_prepared")  # Accelerate reads this property in its constructor
         is_excluded = prepared is not None and engine_of(prepared.manager).is_left_out()
@@ -94,7 +94,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     # -- preparing ---------------------------------------------------------------------------------------
 
     def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
-        """Average the model's gradients over the replicas, and send the model to replicas that join.
+        """Set up the model so that its gradients are averaged and joining replicas receive its weights.
 
         Gradients are not averaged if the model is frozen or is used only for evaluation.
         """
@@ -115,7 +115,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def prepare_scheduler(self, scheduler: Any) -> Any:
         """Register the scheduler, so that a replica that joins receives the scheduler's state.
 
-        A script also calls `scheduler.step()` after a training step that failed. ftkit undoes that call.
+        If the script calls `scheduler.step()` after a training step that failed, ftkit undoes that call.
         """
         if not getattr(scheduler, "_is_accelerate_prepared", False):
             self._prepared.schedule(scheduler)
@@ -124,7 +124,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def prepare_data_loader(
         self, data_loader: Any, device_placement: bool | None = None, slice_fn_for_dispatch: Any = None
     ) -> Any:
-        """Return a loader that assigns its batches to the replicas during training."""
+        """Wrap the data loader so that its training batches are divided among the replicas."""
         if slice_fn_for_dispatch is not None:
             raise options.refuse("slice_fn_for_dispatch", "use dispatch_batches=False")
         if isinstance(data_loader, _Loader):
@@ -202,8 +202,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def load_state(self, input_dir: Any = None, *arguments: Any, **more: Any) -> None:
         """Load a checkpoint.
 
-        If the checkpoint is damaged, an older one is tried. If none can be loaded, another replica may still
-        send its training state.
+        If the checkpoint is damaged, an older one is tried. If none can be loaded, an error is raised later,
+        when this replica joins the job and finds no peer with a trained state.
         """
         load = super().load_state
         self._checkpoints.load(lambda folder: load(folder, *arguments, **more), input_dir)
@@ -267,7 +267,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return bool(self._processes.reduce(torch.tensor(0 if flag is None else int(flag))))
 
     def wait_for_everyone(self) -> None:
-        """Wait for the other replicas of the quorum. Before the job is joined, this returns at once."""
+        """Wait for the other replicas. Return at once if this replica has not joined the job yet."""
         self._processes.wait_for_everyone()
 
     # -- logging and shutdown ----------------------------------------------------------------------------
@@ -275,8 +275,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def init_trackers(self, *arguments: Any, **settings: Any) -> None:
         """Remember the arguments, but do not create the experiment trackers yet.
 
-        Any replica may become the main process later. A replica creates the trackers when it first logs in
-        that role.
+        Any replica may become the main process later. A replica creates the trackers when it first calls
+        `log` as the main process.
         """
         self._trackers_wanted = arguments, settings
 

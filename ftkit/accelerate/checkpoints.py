@@ -1,4 +1,4 @@
-"""Write and choose checkpoint folders so that a crash during a save leaves a usable checkpoint."""
+"""Write checkpoint folders in a crash-safe way, and find older checkpoints to fall back on."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ _WRITTEN = ".ftkit-written-"
 def staged(folder: Path, writer: str) -> Iterator[Path]:
     """Yield an empty staging folder, whose files are moved into `folder` when the context exits.
 
-    A single rename commits the save. A crash before the rename leaves the old files unchanged. After a crash
-    that follows the rename, `finish_save` moves the remaining files. Files in `folder` that the save does not
-    overwrite are kept.
+    The staging folder is first renamed to mark it as complete. A crash before the rename leaves the old files
+    unchanged. If the process crashes after the rename, the next call of `finish_save` moves the remaining
+    files. Files in `folder` that the save does not overwrite are kept.
     """
     finish_save(folder)
     name = quote(writer, safe="")
@@ -85,12 +85,12 @@ class LoadFailure:
         self._first: tuple[Path, Exception] | None = None
 
     def record(self, folder: Path, error: Exception) -> None:
-        """Log that a checkpoint is skipped, and keep the first error."""
+        """Log that the checkpoint in `folder` failed to load. Store `error` if it is the first failure."""
         logger.warning("skipping the checkpoint %s: %s: %s", folder, type(error).__name__, error)
         self._first = self._first or (folder, error)
 
     def clear(self) -> None:
-        """Forget the error, because an older checkpoint was loaded."""
+        """Forget the stored load error. Call this after an older checkpoint has loaded successfully."""
         self._first = None
 
     def check(self, step: int) -> None:

@@ -92,9 +92,10 @@ def check_backend(option: str, backend: str | None, device: torch.device) -> Non
 
 
 def with_timeout(settings: Mapping[str, Any], timeout: timedelta | None) -> dict[str, Any]:
-    """Return the manager's settings, with the script's process group `timeout` added.
+    """Return the arguments for `Manager`, with the script's process group timeout as their `timeout`.
 
-    A timeout that equals the default of Accelerate or of the Trainer is ignored.
+    A `timeout` entry in `settings` takes precedence. The process group timeout is also ignored if it equals
+    the default of Accelerate or of the Trainer.
     """
     if timeout is None or timeout.total_seconds() in _DEFAULT_TIMEOUTS_S:
         return dict(settings)

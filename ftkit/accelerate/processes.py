@@ -1,8 +1,9 @@
 """Present the replicas of the current quorum to Accelerate as its processes.
 
 Accelerate believes that it runs in a single process, so its collectives return their input. `Processes`
-provides them over the replicas, and keeps `process_index` and `num_processes` up to date. Code that was
-written for DDP, such as the Trainer's token count or TRL's reward normalization, then runs unchanged.
+implements these collectives across the replicas. It also keeps `process_index` and `num_processes` up to
+date. Code that was written for DDP, such as the Trainer's token count or TRL's reward normalization, then
+runs unchanged.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class Processes:
         return recursively_apply(pad_one, tensor, error_on_other_type=True)
 
     def gather_object(self, objects: Any) -> Any:
-        """Concatenate the lists of all replicas. They are sent as JSON, since ftkit never unpickles.
+        """Concatenate the lists of all replicas. The lists are sent as JSON, because pickle is unsafe.
 
         Raises:
             ConfigError: a list holds something that JSON cannot represent.
@@ -128,7 +129,7 @@ class Processes:
         return [item for part in self.exchange(payload) for item in json.loads(part)]
 
     def wait_for_everyone(self) -> None:
-        """Wait until all replicas have called this method. Return at once if the job is not joined yet."""
+        """Wait for the other replicas. Return at once if this replica has not joined the job yet."""
         if self._manager.quorum_id:
             self.exchange(b"")
 

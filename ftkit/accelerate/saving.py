@@ -17,16 +17,17 @@ logger = logging.getLogger(__name__)
 _PREFIX = "checkpoint_"
 
 _OF_ANY_REPLICA = ("random_states_", "scaler.pt", ".ftkit-")
-"""Prefixes of the files that do not prove that a checkpoint was saved.
+"""The prefixes of file names to ignore when checking whether a folder holds a checkpoint.
 
-Such files can be in the folder before the main process has written the checkpoint.
+Other replicas may write such files before the main process has saved the model.
 """
 
 
 class Checkpoints:
     """Saves and loads the checkpoints of one `Accelerator`.
 
-    This object is itself registered for checkpointing, so that each checkpoint includes the job's progress.
+    The object is also passed to `register_for_checkpointing`. Each checkpoint therefore includes the job's
+    step and the position in the data.
 
     Args:
         prepared: the manager and the models, optimizers and loaders that the script has prepared.
@@ -87,8 +88,8 @@ class Checkpoints:
     def load(self, read: Callable[[str | None], object], input_dir: Any) -> None:
         """Load the checkpoint in `input_dir` by calling `read`.
 
-        When a script resumes from a damaged checkpoint, the older checkpoints are tried, starting with the
-        newest.
+        If the script is resuming and that checkpoint is damaged, the older checkpoints next to it are tried,
+        from newest to oldest.
         """
         if input_dir is None:
             folders = list(self._automatic().values()) if self._project.automatic_checkpoint_naming else []

@@ -1,4 +1,4 @@
-"""Divide a loader among the planned ranks in the way that Accelerate divides it under DDP."""
+"""Divide a data loader's batches among the ranks in the same way as Accelerate does under DDP."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | Non
 def _shard_indices(loader: Any, config: Any, world_size: int) -> None:
     """Make the loader divide its batches among `world_size` ranks.
 
-    Accelerate skips this work when it sees only one process. This function adds the missing
+    Accelerate does not shard a loader when it sees only one process. This function adds the missing
     `BatchSamplerShard`, and seeds the sampler where Accelerate would.
     """
     if sharding.is_batch_shard(sharding.sharder_of(loader)):
@@ -89,7 +89,7 @@ def _shard_indices(loader: Any, config: Any, world_size: int) -> None:
 
 
 class _Stream:
-    """Base class for the two ways in which Accelerate divides a loader that is read in order."""
+    """Base class of `_Dispatch` and `_Shards`, which divide a sequential loader among the ranks."""
 
     def __init__(self, loader: Any, splits_batches: bool) -> None:
         self._prepared, self._loader = loader, inner_loader(loader)
@@ -141,7 +141,7 @@ class _Shards(_Stream):
     def __init__(self, loader: Any, splits_batches: bool) -> None:
         super().__init__(loader, splits_batches)
         self._loaders: list[Any] = []
-        """The loaders of the shards. They are reused across epochs to keep persistent workers alive."""
+        """The data loaders that read the shards. Every epoch reuses them, to keep their workers alive."""
         self._world_size = 0
 
     def __call__(self, world_size: int) -> Iterator[Any]:

@@ -1,6 +1,7 @@
 """Assign the batches of a framework's training loader to the replicas.
 
-Drawing a batch begins a step. The loader is the one that the framework would use under DDP.
+ftkit wraps the loader that the framework would use under DDP. Fetching a batch from the wrapper begins a
+training step.
 
 A job is planned for a certain number of ranks. The batches that DDP would give to all of these ranks form one
 sequence per epoch. Each step takes the next batches of the sequence, one for each rank that takes part. If
@@ -36,8 +37,8 @@ Follow = Callable[[int | None], None]
 _TRIES = 3
 """How many times a step may fail before its batches are skipped.
 
-A script may discard a certain batch on only some replicas. The replicas then draw different numbers of
-batches, and every retry fails in the same way.
+A script may discard a batch on only some replicas. The replicas then read different numbers of batches, so
+the step fails. Without this limit, the step would be retried endlessly.
 """
 
 _FAR = 2**40
@@ -74,7 +75,7 @@ class Batches(LoaderProxy):
         follow: called for each drawn batch with the number of steps left in the epoch, or None if unknown.
         name: a name for this loader that is unique within the job.
         splits: Accelerate's `DataLoaderConfiguration`, if the loader is to be divided as Accelerate does it.
-        restarts: whether `iter()` abandons a partly read epoch, as it does in a script's own loop.
+        restarts: whether `iter()` skips the rest of a partly read epoch and starts the next epoch.
         epoch_of: returns the framework's epoch number. When the number increases, a new data epoch begins.
         on_iter: called at the start of `iter()`.
     """
@@ -102,10 +103,10 @@ class Batches(LoaderProxy):
         self._first_epoch = 0
         self._framework_epoch: int | None = None
         self._begun: dict[str, Any] = {}
-        """The settings with which the current epoch began: world size, batch size and number of batches.
+        """The world size, batch size and number of batches with which the current epoch began.
 
-        The position in the epoch depends on these settings. A replica that resumes mid-epoch compares them
-        with its own.
+        A saved position in the epoch is valid only for these values. A replica that resumes mid-epoch
+        therefore compares them with the values of its own loader.
         """
         self._agreed_world_size = 0
         # The running step.
@@ -133,15 +134,15 @@ class Batches(LoaderProxy):
         self._next_unseen: int | None = None
         """The first epoch for which this process has not run the samplers yet.
 
-        A replica that joins late has missed some epochs. It replays them from here, because a custom sampler
-        may keep state between epochs.
+        A replica that joins late has missed some epochs. It runs its samplers once for each missed epoch,
+        because a custom sampler may keep state between epochs.
         """
         self._num_failed = self._reached = 0
         self._received: tuple[object, dict[str, Any]] | None = None
-        """The random states from a peer or a checkpoint, with the data source into which they were loaded.
+        """A pair of the data source and the sampler RNG states that it got from a peer or a checkpoint.
 
-        The framework may build a new loader before the next batch is read. The states are then loaded into
-        the new source too.
+        The framework may build a new loader before the next batch is read. The RNG states are then loaded
+        again, for the new loader.
         """
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         manager.on_vote(self._add_position)
@@ -166,12 +167,12 @@ class Batches(LoaderProxy):
         self._is_planned = self._source.is_shared and self._source.world_size == planned
         """Whether the loader is sharded for the job's planned world size.
 
-        The planned world size may change when this replica joins the job. If this flag is True, the loader
-        then uses the new value.
+        This replica may learn of a different planned world size when it joins the job. If this flag is True,
+        the loader is then sharded for the new size.
         """
 
     def replace(self, loader: Any) -> None:
-        """Continue with another loader, which the framework has built for a new epoch."""
+        """Replace the wrapped loader with one that the framework has built for a new epoch."""
         self._close()
         self._use(loader)
         self._next_unseen = _FAR  # its samplers have missed no epoch
@@ -191,7 +192,7 @@ class Batches(LoaderProxy):
 
     @property
     def data_epoch(self) -> int:
-        """The epoch of the next batch that has not been committed."""
+        """The epoch that the job's data position has reached, counting only committed steps."""
         return self._place.epoch
 
     @property
@@ -235,7 +236,7 @@ class Batches(LoaderProxy):
         return _Iteration(self)
 
     def __next__(self) -> Any:
-        """Begin a step unless one is running, and return this rank's batch."""
+        """Return this rank's next batch. If no training step is running, begin one first."""
         self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self._stop_at_end()  # without beginning a step, because the peers may have finished
         self._manager.start_step()
@@ -262,8 +263,8 @@ class Batches(LoaderProxy):
     def _follow_framework(self) -> None:
         """Start a new pass over the data if the framework has started a new epoch.
 
-        A script with its own loop has no framework epoch. Its first epoch gets the number that the script has
-        passed to `set_epoch`.
+        If the script has its own training loop, the framework counts no epochs. The first pass then gets the
+        epoch number that the script has passed to `set_epoch`.
         """
         if self._epoch_of is not None:
             known, self._framework_epoch = self._framework_epoch, self._epoch_of()
@@ -279,8 +280,7 @@ class Batches(LoaderProxy):
         """Return a dict from replica id to the number of batches that the replica takes at a time.
 
         A replica takes one batch for each of its ranks. The dict includes replicas that have died since the
-        step began. The survivors notice a death at different times, so leaving those replicas out would give
-        them different results.
+        step began. This keeps the dict equal on all survivors, which notice a death at different times.
         """
         own = self._manager.settings.group_world_size
         return {member: self._ranks.get(member, own) for member in self._engine.step_members()}
@@ -314,8 +314,8 @@ class Batches(LoaderProxy):
     def _convert_position(self, saved: dict[str, Any]) -> None:
         """Check a saved mid-epoch position against this replica's loader.
 
-        The position counts batches, so it is rescaled if the batch size has changed. Otherwise, the epoch
-        must have as many batches as before, or `JobMismatch` is raised.
+        The position counts batches, so it is rescaled if the batch size has changed. If the batch size is the
+        same but the epoch has a different number of batches, `JobMismatch` is raised.
         """
         old, new, within = saved.get("batch_size"), self._begun["batch_size"], self._place.within
         if not self._source.is_shared:
@@ -382,7 +382,7 @@ class Batches(LoaderProxy):
     # -- votes and quorums -----------------------------------------------------------------------------
 
     def _add_position(self) -> None:
-        """Have the replicas compare their positions in the data when they vote on the step.
+        """Add this replica's data position to the values that the replicas compare before they commit.
 
         If the positions differ, the step is not committed.
         """
@@ -456,7 +456,7 @@ class Batches(LoaderProxy):
     # -- the replicated state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the committed epoch and position, and the random states that determine the order."""
+        """Return the data position after the last committed step, and the RNG states used for shuffling."""
         return {
             "epoch": self._place.epoch,
             "batches": msgspec.to_builtins(self._place.within),

@@ -1,8 +1,9 @@
-"""Load any batch of an epoch of a map-style dataset through the user's own DataLoader.
+"""Give random access to the batches of the user's DataLoader over a map-style dataset.
 
 The batches of all planned ranks form one sequence: batch `i` of rank `r` is at position `i * world_size + r`.
-The real loader does the loading, with its index sampler replaced by a list of the positions that this replica
-expects to take. Its workers, `collate_fn` and an overridden `__iter__` therefore behave as under DDP.
+The user's DataLoader still loads the samples. ftkit replaces its sampler with one that yields the batches
+that this rank expects to need. The loader's workers, `collate_fn` and an overridden `__iter__` therefore
+behave as under DDP.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _MISSING = object()
 
 
 class _Requests:
-    """A stand-in for the user's sampler, which controls what the DataLoader loads next.
+    """A sampler that replaces the user's sampler, so that ftkit can choose which batch is loaded next.
 
     It yields the batch at `position`, and then every `stride`-th batch. These are the batches that this rank
     will need if no replica joins or fails.
@@ -76,11 +77,11 @@ class IndexedEpoch:
         return self._source.load(self, position, stride)
 
     def seek(self, position: int) -> bool:
-        """Return True, because every position can be loaded at any time."""
+        """Do nothing and return True. A map-style dataset can load any batch without seeking."""
         return True
 
     def close(self) -> None:
-        """Stop the loader's workers, unless they are persistent or are already loading another epoch."""
+        """Stop the DataLoader workers that load this epoch. Persistent workers keep running."""
         self._source.finish(self)
 
 
@@ -111,8 +112,8 @@ class IndexedSource:
         self._used: set[str] = set()
         """Which global random generators the samplers use: any of "torch", "python" and "numpy".
 
-        This is found by comparing the states before and after shuffling. Only these global generators are
-        sent to a joining replica.
+        A generator counts as used if its state changes during shuffling. A joining replica does not receive
+        the states of the unused global generators.
         """
         self._is_first = True
         self._has_begun = False
@@ -153,8 +154,9 @@ class IndexedSource:
     def _draw_worker_seed(self) -> None:
         """Draw one random number, as torch's DataLoader does whenever it creates an iterator.
 
-        This keeps the script's random numbers the same as under DDP. The real iterator takes its seed from a
-        copy of the generator. It can therefore be restarted after a fault without affecting the script.
+        This keeps the script's random numbers the same as under DDP. The DataLoader's iterator then takes its
+        seed from a copy of the generator. Recreating the iterator after a fault therefore does not change the
+        script's random numbers.
         """
         if self._is_first or not self._loader.persistent_workers:
             generator = self._loader.generator or torch.default_generator
@@ -291,7 +293,7 @@ class IndexedSource:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Adopt the random states of a peer or of a checkpoint."""
+        """Load the RNG states used for shuffling, from a peer's state or from a checkpoint."""
         self._released = state.get("released")
         self.is_shared = self._sharder is not None or self._released is not None
         if self.is_shared and "now" in state:

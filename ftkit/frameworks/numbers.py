@@ -1,4 +1,4 @@
-"""Exchange the small values on which a framework's replicas must agree: logs, metrics and decisions."""
+"""Exchange small values between replicas, such as logged metrics or the decision to stop early."""
 
 from __future__ import annotations
 
@@ -75,8 +75,9 @@ def exchange(manager: Manager, payload: bytes) -> list[bytes]:
 def _share_bytes(manager: Manager, payload: bytes, size: int) -> list[tuple[int, bytes]]:
     """All-gather the start of each replica's payload.
 
-    Each result holds the payload's full length and its first `size` bytes. The transport can only average
-    doubles, so the bytes travel as 32-bit integers. Those survive the averaging exactly.
+    Each result holds the payload's full length and its first `size` bytes. The underlying collective can only
+    average float64 values. The bytes are therefore packed into 32-bit integers, which can be recovered
+    exactly by rounding.
     """
     words = struct.Struct(f"<{-(-size // 4)}I")
     own = words.unpack(payload[: words.size].ljust(words.size, b"\0"))
@@ -101,8 +102,8 @@ def tell(manager: Manager, value: Any, source: int) -> Any:
 def average_statistics(manager: Manager, module: torch.nn.Module) -> None:
     """Average the running statistics of BatchNorm over the replicas.
 
-    Until then, each replica's statistics reflect only its own batches. A framework calls this before an
-    evaluation, so that all replicas get the same result and make the same decisions.
+    During training, each replica's statistics reflect only its own batches. Call this function before an
+    evaluation, so that all replicas get the same result.
     """
     kept = [b for name, b in module.named_buffers() if name.endswith(("running_mean", "running_var"))]
     if not kept:
@@ -116,8 +117,8 @@ def average_statistics(manager: Manager, module: torch.nn.Module) -> None:
 def _share(manager: Manager, own: list[float]) -> list[list[float]]:
     """All-gather a list of numbers across the replicas, and return the lists in rank order.
 
-    This is built on an average. Each replica fills its own slots of a table and leaves zeros in the others.
-    Replicas that did not answer are left out of the result.
+    The all-gather is implemented by averaging a table with one row per replica. Each replica fills in its own
+    row and sets the other rows to zero. Replicas that did not answer are left out of the result.
     """
     rank, number = place_of(manager)
     marked = [*own, 1.0]

@@ -1,8 +1,8 @@
 """Prepare the model, the optimizer and the data of a script that keeps its own training loop.
 
 Fabric and Accelerate wrap these objects for a fixed number of processes. This module prepares them for
-replicas that join and leave: a joining replica receives their state and the position in the loop. It does not
-depend on a particular framework.
+replicas that join and leave: a joining replica receives their state and the position in the loop. The module
+works with both frameworks.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 
 def refuse_ranks(manager: Manager) -> None:
-    """Raise a `ConfigError` if this replica has several ranks, for adapters that cannot shard a model."""
+    """Raise a `ConfigError` if this replica has several ranks. Integrations that cannot shard call this."""
     if manager.settings.group_world_size > 1:
         manager.shutdown()
         raise ConfigError(
@@ -45,7 +45,7 @@ def refuse_ranks(manager: Manager) -> None:
 
 
 def planned_place(manager: Manager) -> tuple[int, int]:
-    """Return this process's rank and the world size with the planned number of replicas."""
+    """Return `(rank, world_size)` as if the job had exactly its planned number of replicas."""
     world_size = planned_world_size(manager)
     return place_of(manager)[0] % world_size, world_size
 
@@ -53,8 +53,9 @@ def planned_place(manager: Manager) -> tuple[int, int]:
 def place_of(manager: Manager) -> tuple[int, int]:
     """Return this process's rank in the whole job, and the world size.
 
-    Before the job is joined, the result is an estimate from `expected_replicas` and the number at the end of
-    the replica's name. Ranks follow the order of the names, which usually count from 0.
+    Both are estimates until this replica has joined the job. The world size is then based on
+    `expected_replicas`. The rank is based on the number at the end of the replica's name, such as 2 in
+    `replica-2`.
     """
     if manager.quorum_id:
         replica, number = manager.participating_rank(), manager.num_participants()
@@ -66,10 +67,10 @@ def place_of(manager: Manager) -> tuple[int, int]:
 
 
 def place_to_save(manager: Manager) -> int:
-    """Return the rank that decides whether this process writes a checkpoint. Rank 0 writes it.
+    """Return the rank that this process uses when saving a checkpoint. Only rank 0 writes the files.
 
-    After a replica has died, every surviving replica counts as the first one and writes the checkpoint. The
-    dead replica may have held rank 0.
+    This is normally the rank in the whole job. But if a replica has just died, it may have held rank 0. The
+    first process of every surviving replica then gets rank 0, so that the checkpoint is still written.
     """
     return place_of(manager)[0] if manager.errored() is None else manager.settings.group_rank
 
@@ -89,7 +90,7 @@ class _Optimizer(Optimizer):
 
 
 class Prepared:
-    """A manager and the objects that the script has prepared so far.
+    """Holds the `Manager` and the models, optimizers and loaders of a Fabric or Accelerate script.
 
     Args:
         shards: whether a replica may have several processes, over which the model is sharded.
@@ -113,12 +114,12 @@ class Prepared:
         self._limit = 0
         """The number of epochs that the script last passed to `epochs()`.
 
-        It is 0 until the first such call has joined the job.
+        It is 0 until `epochs()` has joined the job for the first time.
         """
         self._finished = 0
-        """The number of epochs of the finished run whose state was loaded.
+        """If the loaded state comes from a finished run: the number that this run passed to `epochs()`.
 
-        It is 0 if the loaded state does not come from a finished run.
+        Otherwise it is 0.
         """
         self._places: list[Any] = []
         """The data positions from a loaded checkpoint, one for each loader.
@@ -194,7 +195,7 @@ class Prepared:
         return prepared
 
     def schedule(self, schedule: Any) -> None:
-        """Send an LR scheduler's state to replicas that join.
+        """Register an LR scheduler, so that a replica that joins receives the scheduler's state.
 
         If a training step fails, any `scheduler.step()` that follows the failed step is undone.
         """
@@ -204,7 +205,7 @@ class Prepared:
         self.manager.register_state_dict_fn(name, schedule.load_state_dict, schedule.state_dict)
 
     def loader(self, loader: Any, kind: type[PreparedLoader] | None = None, **more: Any) -> PreparedLoader:
-        """Return a loader whose batches are assigned to the replicas."""
+        """Wrap a data loader so that its training batches are divided among the replicas."""
         number = len(self._loaders)
         self._loaders.append((kind or PreparedLoader)(self, loader, f"data{number}", **more))
         if number < len(self._places):
@@ -297,7 +298,7 @@ class Prepared:
     # -- a checkpoint ------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the progress of the job and of the data."""
+        """Return the job's step, the epoch, and the position of each data loader, for a checkpoint."""
         data = [loader.batches.state_dict() for loader in self._loaders]
         # The data is in the next epoch as soon as the last step of this epoch is committed.
         epoch = self._epoch + any(loader.has_ended_epoch for loader in self._loaders)
@@ -333,7 +334,7 @@ class PreparedLoader(LoaderProxy):
 
     @property
     def batches(self) -> Batches:
-        """The batches for training."""
+        """The `Batches` object that yields this rank's training batches."""
         return self._batches
 
     def begin_epoch(self) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 
 class LoaderProxy:
-    """Base class for wrappers that must pass for the data loader that they wrap.
+    """Base class for data loader wrappers that must look like the wrapped loader to other code.
 
     Unknown attributes are read from the real loader. `isinstance` and `vars()` also see the real loader.
     """
@@ -46,7 +46,7 @@ _LOADING = ("collate_fn", "generator", "num_workers", "pin_memory", "prefetch_fa
 
 
 def inner_loader(loader: Any) -> Any:
-    """Return the loader that loads the samples: Accelerate's loaders wrap one of torch's."""
+    """Return the torch DataLoader inside an Accelerate loader. Return any other loader unchanged."""
     return getattr(loader, "base_dataloader", loader)
 
 

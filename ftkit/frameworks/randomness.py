@@ -1,7 +1,8 @@
-"""Save and restore the random state from which a loader draws the order of its samples.
+"""Save and restore the RNG states with which a data loader shuffles its samples.
 
-A replica that joins must draw the same order as its peers. States are text, so that they fit into the JSON
-of a checkpoint and are received from a single peer.
+A replica that joins must shuffle in the same way as its peers. The states are encoded as text, so that they
+fit into a checkpoint's JSON. Text is also received whole from one peer, whereas a tensor may come in pieces
+from several peers.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Randomness:
                     self._seeds[f"{number}.{name}"] = owner, name
 
     def get(self) -> States:
-        """Return the current states by name."""
+        """Return a dict with the current state of each random generator and the value of each seed."""
         states: States = {name: getattr(*seed) for name, seed in self._seeds.items()}
         for name, source in self._sources.items():
             if name == "python":
@@ -55,7 +56,7 @@ class Randomness:
         return states
 
     def set(self, states: Mapping[str, Any]) -> None:
-        """Restore the given states, and leave the others unchanged."""
+        """Restore the random generators and seeds that `states` names, and leave the others unchanged."""
         for name, state in states.items():
             if name in self._seeds:
                 setattr(*self._seeds[name], state)
@@ -90,12 +91,12 @@ def changed(before: States, after: States) -> set[str]:
 
 
 def encode(states: States) -> str:
-    """Return states as text."""
+    """Serialize RNG states as JSON."""
     return json.dumps(states, default=lambda state: base64.b64encode(bytes(state.tolist())).decode())
 
 
 def decode(text: str) -> States:
-    """Return the states that `encode` has written."""
+    """Deserialize RNG states from the JSON that `encode` returns."""
     return {
         name: torch.tensor([*base64.b64decode(state)], dtype=torch.uint8) if isinstance(state, str) else state
         for name, state in json.loads(text).items()

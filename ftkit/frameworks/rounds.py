@@ -1,9 +1,9 @@
 """Undo all optimizer updates of a batch if one of the updates fails.
 
-This matters for scripts with several optimizers, such as a GAN. The replicas vote on each update separately,
+This matters for scripts with several optimizers, such as a GAN. The replicas commit each update separately,
 so the first update may succeed and the second may fail. A replica can join only at the start of a loop
-iteration, so the whole batch must be repeated. This module keeps a copy of the state from before the first
-update for that purpose.
+iteration, so the whole batch must be repeated. To repeat it, this module restores a copy of the training
+state from before the first update.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Part = tuple[Callable[[Any], object], Callable[[], Any]]
 
 
 def part_of(owner: Any) -> Part:
-    """Return the functions that load and save an optimizer, or another object with a state dict."""
+    """Return the `(load, save)` functions for the state dict of an optimizer or another object."""
     if isinstance(owner, torch.optim.Optimizer):
         return partial(load_optimizer_state, owner), owner.state_dict
     return owner.load_state_dict, owner.state_dict
@@ -61,7 +61,7 @@ class Round:
         return len(self._results) == 2
 
     def begin(self) -> None:
-        """Take a snapshot of the state if the script steps several optimizers in turn.
+        """Back up the training state if the script steps several optimizers on each batch.
 
         Call this method after drawing the first batch of a step.
         """
@@ -72,13 +72,13 @@ class Round:
     def undo(self) -> None:
         """Restore the training state from the backup that was made before this batch's first update.
 
-        All replicas that saw the same updates succeed and fail do this, each from its own backup.
+        Each replica restores its own backup, so no state is transferred.
         """
         for load, state in self._before:
             load(copy.deepcopy(state))  # an optimizer keeps the tensors that it is given
 
     def end(self) -> None:
-        """Discard the snapshot and the recorded vote results."""
+        """Discard the backup of the training state, and forget which of the batch's updates succeeded."""
         self._before, self._results = [], set()
 
     def note_heal(self) -> None:
@@ -90,9 +90,9 @@ class Round:
         self._was_healed = True
 
     def _agree(self) -> None:
-        """Discard the snapshot on all replicas if any replica lacks one.
+        """Discard the backup of the training state on all replicas if any replica has no backup.
 
-        A replica lacks the snapshot if it received a peer's state between two updates of a batch.
+        A replica has no backup if it received a peer's state between two updates of a batch.
         """
         if self._engine.highest(int(self._was_healed)):
             self.end()

@@ -1,7 +1,7 @@
 """Ask a loader's own samplers which batches each rank would get under DDP.
 
 Lightning and Fabric shard with a `DistributedSampler`, and Accelerate with a `BatchSamplerShard`. ftkit runs
-that object for every rank, so the order, the padding and `drop_last` are the framework's.
+that sampler once for every rank. Sample order, padding and `drop_last` therefore work as they do under DDP.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class _Recorded:
 
 
 def record_epoch(loader: Any, sharder: Any, world_size: int) -> Callable[[int], list[Any]]:
-    """Return a function that tells which batches of sample indices any rank gets in this epoch.
+    """Return a function that maps a rank to its batches of sample indices for this epoch.
 
     The user's own sampler may give a new order each time it runs. It is therefore run only once, and its
     output is reused for all ranks.

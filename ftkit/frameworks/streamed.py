@@ -1,4 +1,4 @@
-"""Read the epochs of a loader whose batches can only be read in order, such as that of an IterableDataset.
+"""Read batches from a loader that has no random access, such as a loader over an IterableDataset.
 
 A batch stays in memory until its step is committed, so that a failed step can be repeated. One batch is read
 ahead to find out whether the current batch is the last of the epoch.
@@ -89,7 +89,7 @@ class StreamedEpoch:
         return self.total
 
     def get(self, position: int, stride: int) -> Any:
-        """Return a batch that has been read."""
+        """Return the batch at `position`. An earlier call of `length` must have read it into memory."""
         return self._kept[position]
 
     def seek(self, position: int) -> bool:
@@ -187,7 +187,7 @@ class StreamedSource:
                 next(iterate(self._loader), None)
 
     def close(self) -> None:
-        """Do nothing, because the epochs own the iterators."""
+        """Do nothing. Each `StreamedEpoch` holds its own iterator, so this object has none to close."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the random states that a peer needs to reproduce the order of current and later epochs."""
@@ -197,7 +197,7 @@ class StreamedSource:
         return {"starts": starts, "now": encode(self._snapshot())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Adopt the random states of a peer or of a checkpoint."""
+        """Load the RNG states used for shuffling, from a peer's state or from a checkpoint."""
         if self.is_shared and "starts" in state:
             starts = {int(number): decode(start) for number, start in state["starts"].items()}
             # If the starts are equal, an epoch that is still being read advances the random state itself.

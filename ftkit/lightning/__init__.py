@@ -33,7 +33,7 @@ class FtkitStrategy:
         shard: shard the model over the processes of each replica group (HSDP). Start these processes with
             `ftkit launch --nproc-per-group N`.
         settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job` and `etcd`, and those of
-            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the latter.
+            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the DDP options.
     """
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:

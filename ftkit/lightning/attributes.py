@@ -1,4 +1,4 @@
-"""Give a joining replica the plain attributes that training has changed on its peers.
+"""Copy the Python attributes that have changed during training to a replica that joins.
 
 Hooks often set attributes that no `state_dict` holds: a loss weight, a dropout rate, a dataset's augmentation
 flag, or `track_running_stats` of a layer that was unfrozen. Only values that differ from those at the start
@@ -42,7 +42,7 @@ class ChangedAttributes:
                 self._initial[name] = id(owner), _summary(owner)
 
     def save(self) -> dict[str, dict[str, Any]]:
-        """Return the changed attributes of each object."""
+        """Return the attributes that have changed since `observe` recorded them, grouped by object name."""
         found = {}
         for name, owner in self._owners():
             known, before = self._initial.get(name, (0, {}))

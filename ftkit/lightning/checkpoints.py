@@ -1,6 +1,6 @@
 """Write Lightning checkpoints safely, even if the replica that writes them dies.
 
-Such a death loses neither the previous checkpoint nor the new one.
+The previous checkpoint then stays intact, and the surviving replicas write the new one.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def is_confirmed(manager: Manager, *, wrote: bool) -> bool:
     """Wait for the replica that writes a checkpoint, and return whether it finished.
 
     All replicas call this after a save, in place of DDP's barrier. During a training step, the function
-    returns True without waiting. A replica that has just joined might not take part in such a save.
+    returns True without waiting, because a replica that has just joined might not make the same call.
     """
     engine = engine_of(manager)
     if engine.closed or engine.step.started or not manager.quorum_id:
@@ -86,7 +86,7 @@ class UnreadableCheckpoint:
         self._error: Exception | None = None
 
     def defer(self, manager: Manager, path: Any, error: Exception) -> None:
-        """Log and store the error, so that `settle` can decide about it after joining the job.
+        """Log and store a checkpoint load error. `settle` raises it later if no peer sends its state.
 
         In standalone mode there are no other replicas, so the error is raised immediately.
         """

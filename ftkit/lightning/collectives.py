@@ -27,7 +27,7 @@ class Collectives(Sections):
     def _reachable(self) -> Manager | None:
         """The manager if this replica can run a collective with the others right now, and otherwise None.
 
-        For example, it is None before the first step, during the sanity check, and after an interrupt.
+        For example, the value is None before the first step, during the sanity check, and after an interrupt.
         """
         if self.manager is None or not self.joined or self._is_outdated:
             return None

@@ -60,14 +60,14 @@ class FtkitStrategy:
     """A fault-tolerant replacement for Fabric's `DDPStrategy`, in which each process is one replica.
 
     The script keeps its own loop. A step that fails changes nothing, and its batches are drawn again. Loop
-    over `fabric.strategy.epochs(10)` instead of `range(10)`, so that a restarted replica resumes in the
-    running epoch. See docs/lightning.md for details.
+    over `fabric.strategy.epochs(10)` instead of `range(10)`, so that a restarted replica resumes in the job's
+    current epoch. See docs/lightning.md for details.
 
     Args:
         shard: shard the models over the processes of each replica group (HSDP). Start these processes with
             `ftkit launch --nproc-per-group N`.
         settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job` and `etcd`, and those of
-            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the latter.
+            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the DDP options.
     """
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:
@@ -185,7 +185,8 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     def _unscale(self, optimizer: Any) -> None:
         """Unscale the gradients.
 
-        Fabric skips this for ftkit's optimizer wrapper, because the wrapper handles loss scaling itself.
+        Fabric normally unscales before clipping. It does not do so for ftkit's optimizer wrapper, which
+        declares that it handles loss scaling.
         """
         scaler = getattr(self.precision, "scaler", None)
         if scaler is not None:
@@ -219,7 +220,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         module.to(self.root_device)
 
     def setup_module(self, module: Any) -> Any:
-        """Average the module's gradients from now on."""
+        """Set up the module so that its gradients are averaged across the replicas."""
         module = super().setup_module(module)
         scaler = getattr(self.precision, "scaler", None)
         if scaler is not None and not self._has_scaler:
@@ -385,8 +386,8 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         self._parts: dict[int, tuple[Callable[[], torch.Tensor | None], torch.Tensor]] = {}
         """A map from each original parameter to the sharded parameter that has replaced it.
 
-        The key is `id(original)`. The value is a weak reference to the original, and the sharded parameter.
-        The reference is needed because Python can reuse an id.
+        The key is `id(original)`. The value is the pair `(weakref.ref(original), sharded)`. The weak
+        reference detects when Python has reused the id for another object.
         """
         self._optimizers: list[torch.optim.Optimizer] = []
 
@@ -396,7 +397,7 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
             super().module_to_device(module)
 
     def setup_module(self, module: Any) -> Any:
-        """Shard a module unless the script has done so, and average its gradients from now on."""
+        """Shard a module if it is not sharded yet, and set up gradient averaging across the replicas."""
         if not is_sharded(module):
             before = dict(module.named_parameters())
             shard(module, mesh=self._mesh)
@@ -449,7 +450,7 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
     # -- checkpoints hold the full model -------------------------------------------------------------------
 
     def get_module_state_dict(self, module: torch.nn.Module) -> dict[str, Any]:
-        """Gather the full module for a checkpoint; all processes of the group must call this."""
+        """Gather the module's unsharded state dict. All processes of this replica must call this method."""
         return whole_model(module)
 
     def load_module_state_dict(

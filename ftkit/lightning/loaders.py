@@ -39,7 +39,7 @@ class TrainingLoaders:
         manager: the manager of this replica.
         trainer: the Trainer.
         splits: the Trainer's `use_distributed_sampler`.
-        on_step: called for each batch once its step has begun, before the epoch is read.
+        on_step: called before each batch is read, after its training step has begun.
     """
 
     def __init__(self, manager: Manager, trainer: Any, *, splits: bool, on_step: Callable[[], None]) -> None:
@@ -64,7 +64,7 @@ class TrainingLoaders:
     def begin_setup(self) -> None:
         """Prepare for Lightning to set up the training loaders.
 
-        Lightning passes the loaders to `process` one by one. The next loader will count as the first.
+        Lightning passes the loaders to `process` one by one. This method resets the loader index to 0.
         """
         self._next = 0
 

@@ -1,7 +1,8 @@
 """Make the torchmetrics of a Fabric script combine the samples of all replicas.
 
-Such metrics belong to no module that Fabric knows, and torchmetrics looks for peers in torch's default
-process group. Two methods of its base class are therefore wrapped. They act only while a job is running.
+torchmetrics synchronizes over torch's default process group, which does not span the replicas. ftkit cannot
+patch each metric, because a script does not pass its metrics to Fabric. It therefore wraps `__setattr__` and
+`sync` of `torchmetrics.Metric`. The wrappers have an effect only while a job is running.
 """
 
 from __future__ import annotations

@@ -33,12 +33,12 @@ class SharedMetrics:
             metric.distributed_available_fn, metric.dist_sync_fn = available, gather
 
     def end(self) -> None:
-        """Restore the metrics' original functions."""
+        """Give the metrics their original sync functions back."""
         self._set(self._before)
 
     @contextmanager
     def ended(self) -> Iterator[None]:
-        """Restore the metrics' original functions for the duration of the context."""
+        """Give the metrics their original sync functions back for the duration of the context."""
         self._set(self._before)
         try:
             yield
@@ -59,7 +59,7 @@ class MetricsBefore:
         self._metrics = [(metric, _totals(metric, copies=True), metric._update_count) for metric in metrics]
 
     def restore(self) -> None:
-        """Take back all updates since this object was created."""
+        """Reset the metrics to the totals that they had when this object was created."""
         for key, logged in self._results.items():
             if key in self._logged:
                 _set_totals(logged, self._logged[key])

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 def broadcast(manager: Manager, value: Any, source: int) -> Any:
     """Return the value of the replica with rank `source`; all replicas must call this.
 
-    Each replica keeps its own value if the source was lost or its value cannot be encoded.
+    If the source replica has died, or its value cannot be serialized, each replica gets its own `value` back.
     """
     data = b""
     if place_of(manager)[0] == source:

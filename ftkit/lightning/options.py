@@ -82,7 +82,8 @@ class Options:
 def check_processes(manager: Manager, num_devices: int, num_nodes: int) -> None:
     """Check `devices` and `num_nodes`, whose product is the number of processes that DDP would start.
 
-    ftkit starts no processes here. The product must be 1, or must agree with how the job was launched.
+    Unlike DDP, `FtkitStrategy` starts no processes. The product must therefore be 1, or match the number of
+    processes that were launched.
     """
     asked, ranks = num_devices * num_nodes, manager.settings.group_world_size
     if asked in (1, ranks) or (ranks > 1 and num_nodes == 1) or asked == ranks * manager.planned_replicas():

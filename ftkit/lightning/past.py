@@ -43,7 +43,7 @@ def ended() -> dict[str, str]:
 
 
 class Launcher:
-    """Implements Lightning's launcher interface, which wraps each call of the Trainer."""
+    """A Lightning launcher that skips a `fit` if the other replicas have already finished it."""
 
     is_interactive_compatible = True
 

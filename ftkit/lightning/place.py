@@ -19,10 +19,10 @@ def tell_rank(rank: int) -> None:
 
 
 def begin_versions(loggers: Iterable[Any]) -> None:
-    """Make each logger that has not written yet choose its version number again, at its first write.
+    """Clear the version number of each unused logger, so that it picks a new one at its first write.
 
-    Each logger chose a version (such as `version_3`) when its replica started. The replica that wrote the
-    logs before may have used the same version. Lightning's CSVLogger would then delete that replica's files.
+    Each logger chose a version (such as `version_3`) when its replica started. Another replica may have
+    written logs under that version since then. Lightning's CSVLogger would then delete that replica's files.
     """
     for logger in loggers:
         known = vars(logger)
@@ -31,7 +31,7 @@ def begin_versions(loggers: Iterable[Any]) -> None:
 
 
 def one_at_a_time(trainer: Any, job: str, prepare_data: Callable[[], None]) -> None:
-    """Run the `prepare_data` hooks while no other replica of the job on this host runs them.
+    """Run the `prepare_data` hooks under a file lock, so that the replicas on one host take turns.
 
     DDP runs these hooks on one process and lets the others wait. Here every replica runs them, because a
     replica may start on its own at any time.

@@ -52,8 +52,8 @@ def load_progress(trainer: Any, state: dict[str, Any]) -> None:
 def pack_scores(state: Any) -> Any:
     """Replace the scalar tensors in a nested state with plain numbers.
 
-    A replica that joins receives each tensor into a tensor that it already has. But a new replica has no
-    tensors for scores yet, such as the scores of the best checkpoints.
+    A replica that joins receives tensors by copying them into its existing tensors. But it has no tensors yet
+    for values such as `ModelCheckpoint`'s best score, so those values are sent as numbers.
     """
     if isinstance(state, torch.Tensor) and state.dim() == 0:
         return {"score": state.item(), "dtype": str(state.dtype).removeprefix("torch.")}

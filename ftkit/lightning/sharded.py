@@ -35,7 +35,7 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
     """The step at which BatchNorm's running statistics were last averaged."""
 
     def model_to_device(self) -> None:
-        """Move the model to the device of this process, unless `configure_model` has sharded it there."""
+        """Move the model to this process's device. Do nothing if `configure_model` has sharded the model."""
         if not is_sharded(self.lightning_module):
             super().model_to_device()
 
@@ -69,7 +69,7 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Broadcast a value from the first process of this replica group to the group's other processes.
 
-        Once the job has been joined, a boolean is broadcast across all replicas instead.
+        After this replica has joined the job, a boolean is broadcast across all replicas instead.
         """
         if isinstance(obj, bool) and self.joined:
             return super().broadcast(obj, src)

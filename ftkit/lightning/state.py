@@ -22,13 +22,14 @@ logger = logging.getLogger(__name__)
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
 """The standard keys of a Lightning checkpoint, as opposed to the keys that checkpoint hooks add.
 
-A joining replica receives their values separately, so they are not sent again with the hooks' entries.
+A joining replica receives the values of these keys separately, so `_save_hooks` leaves them out.
 """
 
 _UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """Attributes of `ModelCheckpoint` that its `state_dict` leaves out.
 
-They are sent to a replica that joins. Otherwise that replica would write an extra checkpoint.
+ftkit sends these attributes to a replica that joins. Without them, that replica would write an extra
+checkpoint.
 """
 
 
@@ -69,8 +70,8 @@ class SharedState:
 
     A peer usually sends its state in the middle of an epoch. The joining replica must still run that epoch's
     start hooks, for their side effects in its own process. The received state already includes the hooks'
-    changes to the model, the optimizers and the callbacks. It is therefore kept in host memory and loaded
-    again after the hooks.
+    changes to the model, the optimizers and the callbacks. To avoid applying those changes twice, the state
+    is kept in host memory and loaded again after the hooks.
     """
 
     def __init__(self, strategy: Any) -> None:
@@ -188,7 +189,8 @@ class SharedState:
         """Load the model and the optimizers from another replica's state.
 
         The two replicas may have optimizers of different types, because a hook can replace an optimizer.
-        `final` means that this state will not be loaded again. Only then is a difference an error.
+        Different types raise `JobMismatch` only if `final` is True, which means that the epoch start hooks
+        have run and this state will not be loaded again.
         """
         strategy = self._strategy
         strategy.lightning_module.load_state_dict(state["model"])
@@ -338,7 +340,7 @@ def _checkpoint(trainer: Any) -> dict[str, Any]:
 
 
 def _load_hooks(trainer: Any, state: Mapping[str, Any]) -> None:
-    """Call the hooks that load a checkpoint, with what the peer's hooks have saved."""
+    """Call the `on_load_checkpoint` hooks with the entries that a peer's checkpoint hooks have saved."""
     if not state["hooks"]:
         return
     module, data = trainer.lightning_module, trainer.datamodule

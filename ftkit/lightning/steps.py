@@ -1,7 +1,7 @@
-"""Vote on each optimizer step of the Trainer, and repeat a step that the replicas do not commit.
+"""Apply each optimizer step of the Trainer only if all replicas commit it, and repeat it otherwise.
 
-Lightning counts every batch as done. ftkit therefore draws the batches again and repeats a failed step before
-it returns control to Lightning. Lightning's loops and callbacks see only committed steps.
+Lightning cannot retry a batch. ftkit therefore draws the batches again and repeats a failed step before it
+returns control to Lightning. Lightning's loops and callbacks see only committed steps.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ else:
 
 
 class _NotCommitted(BaseException):
-    """Raised to leave an optimizer step that the replicas have not agreed to apply.
+    """Raised to abort `optimizer.step()` when the replicas have not committed the step.
 
     It derives from `BaseException`, so that an `except Exception` in the script does not catch it.
     """
@@ -71,7 +71,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
         self._spans_epochs = False
         """With manual optimization: whether the current step includes gradients from an earlier epoch."""
         self._failed: list[ScheduleBefore] = []
-        """Snapshots of the LR schedulers, taken when a failed optimizer step could not be repeated.
+        """Snapshots of the LR schedulers, taken after an optimizer step that failed and was skipped.
 
         The script still calls `scheduler.step()` afterwards. Restoring a snapshot undoes that call. The list
         is used only with manual optimization.
@@ -95,8 +95,8 @@ class Steps(Base):  # type: ignore[misc]  # see above
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Prepare for a batch.
 
-        With automatic optimization, gradients only accumulate locally at first. `optimizer_step` turns the
-        averaging across replicas back on.
+        With automatic optimization, this turns off gradient averaging across replicas. `optimizer_step` turns
+        it back on for the last batch of the step.
         """
         super().on_train_batch_start(batch, batch_idx)
         self._accumulates = self.lightning_module.automatic_optimization

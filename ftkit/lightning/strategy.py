@@ -1,4 +1,4 @@
-"""Connect one `fit` of Lightning's Trainer to a job: set it up, join, save and resume, and leave."""
+"""Provide the Lightning strategy that joins the job for each `fit`, and saves and loads checkpoints."""
 
 from __future__ import annotations
 
@@ -195,7 +195,7 @@ class ReplicaStrategy(Steps, Collectives):
             begin_versions(self._trainer.loggers)
 
     def setup(self, trainer: Any) -> None:
-        """Set up the model and its optimizers, and average its gradients from now on."""
+        """Set up the model, the optimizers, and gradient averaging across the replicas."""
         manager = self.manager if trainer.state.fn == "fit" else None
         if manager is not None and self._layer_sync:
             self.model = self._layer_sync.apply(self.model)

@@ -38,8 +38,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     """Make each process that runs a `Trainer` one replica of a fault tolerant job.
 
     Pass the callback to the Trainer's constructor. Each `global_step` is a step that all replicas have
-    committed. An epoch has as many steps as `expected_replicas` replicas need for one pass over the data.
-    One replica writes logs and checkpoints, and each replica evaluates the whole dataset. See
+    committed. The number of steps per epoch is fixed, and is computed for `expected_replicas` replicas. One
+    replica writes logs and checkpoints, and each replica evaluates the whole dataset. See
     docs/transformers.md.
 
     Args:
@@ -111,7 +111,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         return self._run
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Average the model's gradients from now on."""
+        """Start averaging the model's gradients across the replicas."""
         self._running().begin_training()
 
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -138,7 +138,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().end_epoch(control)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Record the best checkpoint on all replicas."""
+        """Set `state.best_model_checkpoint` on every replica, not only on the one that saved."""
         self._running().find_best_checkpoint()
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

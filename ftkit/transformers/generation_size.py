@@ -38,8 +38,8 @@ def divide_generation_batch(args: Any, replicas: int) -> None:
     """Reduce `args.generation_batch_size` to one replica's share, and adjust `steps_per_generation`.
 
     Raises:
-        ConfigError: the batch is not divisible among the replicas, or it is unknown which of the two settings
-            the script has set.
+        ConfigError: the batch cannot be divided evenly, or the TRL config was created before this module
+            was imported.
     """
     if not hasattr(args, "steps_per_generation"):
         return

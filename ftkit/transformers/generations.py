@@ -52,7 +52,7 @@ class PromptBatches:
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
         self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
         self._committed = {"epoch": 0, "first": 0, "count": 0}
-        """Where reading stood after the last successful step. A failed step returns to this position.
+        """The data position after the last committed step. A failed step is repeated from here.
 
         `epoch` is the epoch number. `first` is the index of the batch of prompts that rank 0 reads. `count`
         is the number of micro-batches so far.
@@ -75,7 +75,7 @@ class PromptBatches:
         self._new_completions: list[bytes] | None = None
         """The serialized completions that each rank has generated in the current step, or None.
 
-        They replace `_completions` if the step succeeds.
+        This list replaces `_completions` if the step succeeds.
         """
         self._must_restore = self._has_generated = False
         manager.register_state_dict_fn("data", self._load_live_state, self._live_state)
@@ -192,7 +192,7 @@ class PromptBatches:
         self._completions = [each.numpy().tobytes() for each in state["completions"]]
 
     def state_dict(self) -> dict[str, int]:
-        """Return the committed position."""
+        """Return the position in the prompt data after the last committed step."""
         return dict(self._committed)
 
     def load_state_dict(self, state: Any) -> None:

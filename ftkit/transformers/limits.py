@@ -2,7 +2,7 @@
 
 The total number of steps is part of `TrainerState`, so loading a checkpoint overwrites the total. But the
 checkpoint may come from a run with other arguments or with another number of replicas. In that case, the
-total of the current run applies. The Trainer treats its own checkpoints in the same way.
+current run keeps its own total. The Trainer treats its own checkpoints in the same way.
 """
 
 from __future__ import annotations

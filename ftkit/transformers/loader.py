@@ -74,9 +74,9 @@ class EpochLoader(LoaderProxy):
         """Return the number of batches per epoch.
 
         With newer versions of transformers, the number is rounded up to a multiple of
-        `gradient_accumulation_steps`. Without rounding, the Trainer would use fewer batches in the last step
-        of its epoch loop. On a replica that joined in mid-epoch, that step is not the last step of the job's
-        epoch, so the step would be too short.
+        `gradient_accumulation_steps`. Otherwise the Trainer would shorten the step that it counts as the last
+        of the epoch. A replica that joined in mid-epoch counts differently from its peers, and would shorten
+        the wrong step.
         """
         if self._num_batches is None:
             raise TypeError("the dataset has no length")

@@ -1,7 +1,7 @@
 """Run one call of `Trainer.train()` as a sequence of fault tolerant steps.
 
-The replicas vote on committing a step right after its last backward pass. If the vote fails, the step is
-repeated at once, so the Trainer only clips, applies and counts gradients that all replicas have committed.
+Right after a step's last backward pass, the replicas agree on whether the step succeeded. A failed step is
+repeated at once. The Trainer therefore clips and applies only the gradients of successful steps.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Run:
         self._resumes_data = not trainer.args.ignore_data_skip
         self._has_loader = self._has_begun = self._has_warned = False
         self._was_complete: bool | None = None
-        """Whether training was already complete when this replica joined the job, or None before that."""
+        """Whether training was already complete when this replica joined the job. None until it joins."""
         self._epoch: int | None = None
         """The epoch of the Trainer's loop, or None before the first step of that loop."""
         self._repeated_inputs: Any = None
@@ -144,7 +144,7 @@ class Run:
         """Begin a training step and read its batches.
 
         The Trainer's `method` also counts the tokens in the batches. That count is summed over the replicas.
-        There are no batches if the job has resumed at the end of its training.
+        No batches are returned if the job has resumed from a state in which training is complete.
         """
         if self._was_complete is None:
             self._manager.join()
@@ -163,7 +163,8 @@ class Run:
     def training_step(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Run the forward and backward pass of one micro-batch.
 
-        After the last micro-batch of a step, hold the commit vote, and repeat the step until it is committed.
+        After the last micro-batch of a step, the replicas agree on whether the step succeeded. If it failed,
+        this method repeats it until it succeeds.
         """
         if not self._trainer.accelerator.sync_gradients:
             with self._replica.no_sync():
@@ -210,7 +211,7 @@ class Run:
         method(inputs if repeated is None else repeated)
 
     def check_committed(self) -> None:
-        """Raise a `ConfigError` if the optimizer is about to update without a successful commit vote."""
+        """Raise a `ConfigError` if the optimizer is about to apply a step that is not committed."""
         if not self._engine.step.committing:
             raise ConfigError(
                 "the Trainer is about to update the weights, but the replicas have not voted to commit the "
@@ -251,8 +252,8 @@ class Run:
     def end_epoch(self, control: Any) -> None:
         """Skip the logging, evaluation and saving at the end of an outdated epoch.
 
-        An epoch is outdated if the other replicas are already in a later one, or have finished it before a
-        restart.
+        An epoch is outdated if the other replicas are already in a later one, or if training was already
+        complete when this replica joined.
         """
         is_outdated = self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop
         if is_outdated or self._was_complete:

@@ -77,7 +77,7 @@ class TrainerParts:
     # -- healing -----------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the live state, without copying tensors."""
+        """Return the training state to send to a joining replica. The tensors are not copied."""
         trainer = self._trainer
         fields, scaler = dataclasses.asdict(trainer.state), trainer.accelerator.scaler
         return {
@@ -99,7 +99,7 @@ class TrainerParts:
         }
 
     def load_state_dict(self, state: Any) -> None:
-        """Take over the state of a peer.
+        """Load the training state that a peer has sent.
 
         Raises:
             JobMismatch: the peer holds a model or another object that this replica has not created.
