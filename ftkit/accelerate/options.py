@@ -55,7 +55,7 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
             raise refuse(name, WHOLE_MODEL)
     for kind in arguments.get("rng_types") or ():
         if getattr(kind, "value", kind) != "generator":
-            raise refuse(f"rng_types={kind!r}", "only the generator of the sampler is kept equal on replicas")
+            raise refuse(f"rng_types={kind!r}", "only 'generator' is synchronized between replicas")
     if getattr(arguments.get("dataloader_config"), "use_stateful_dataloader", False):
         raise refuse("use_stateful_dataloader", "save_state already stores the position in the data")
     if getattr(arguments.get("project_config"), "save_on_each_node", False):
@@ -88,7 +88,7 @@ def check_backend(option: str, backend: str | None, device: torch.device) -> Non
     """Refuse a process group backend other than the one that ftkit uses for this device."""
     used = "nccl" if device.type == "cuda" else "gloo"
     if backend not in (None, used):
-        raise refuse(f"{option}={backend!r}", f"gradients on {device.type} are sent with {used}")
+        raise refuse(f"{option}={backend!r}", f"on {device.type}, ftkit uses the {used} backend")
 
 
 def with_timeout(settings: Mapping[str, Any], timeout: timedelta | None) -> dict[str, Any]:

@@ -43,8 +43,8 @@ def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | Non
     size = inner.batch_size or getattr(inner.batch_sampler, "batch_size", None)
     if config.split_batches and (size is None or size % world_size):
         raise ConfigError(
-            f"split_batches=True needs a batch size that is a multiple of the {world_size} planned "
-            f"processes, not {size}"
+            f"split_batches=True needs a batch size that is a multiple of {world_size}, the number of "
+            f"processes that the job expects, but the batch size is {size}"
         )
     if inner is loader:
         loader = prepare_data_loader(

@@ -324,8 +324,8 @@ class Batches(LoaderProxy):
             world_size = self._begun["world_size"]
             position = self._place.first_needed // world_size * old // new * world_size
             logger.warning(
-                "the batch size of %r has changed from %d to %d in the middle of an epoch; up to one step's "
-                "samples may be repeated",
+                "the batch size of the data loader %r has changed from %d to %d in the middle of an epoch; "
+                "up to one step's samples may be repeated",
                 self._name,
                 old,
                 new,
@@ -333,8 +333,9 @@ class Batches(LoaderProxy):
             self._place = _Place(self._place.epoch, StreamPosition(position))
         elif within.position and saved.get("total") not in (None, self._begun["total"]):
             raise JobMismatch(
-                f"the current epoch of {self._name!r} has {self._begun['total']} batches on this replica, "
-                f"but {saved['total']} in the state received; give all replicas the same dataset and sampler"
+                f"the data loader {self._name!r} has {self._begun['total']} batches in the current epoch, "
+                f"but it had {saved['total']} in the checkpoint or on the peer that this replica continues "
+                "from; give all replicas the same dataset and sampler"
             )
 
     def _draw(self, epoch: IndexedEpoch | StreamedEpoch, start: _Place, count: int, total: int | None) -> Any:
@@ -444,8 +445,8 @@ class Batches(LoaderProxy):
         if place.within.position < near < far:
             skipped = (*place.within.holes, (place.within.position, near))
             logger.warning(
-                "%d batches of %r are skipped, because the script discarded one of them on only some "
-                "replicas, which made the step fail %d times in a row",
+                "%d batches of %r are skipped, because their training step failed %d times in a row: the "
+                "script discarded one of these batches on some replicas but not on the others",
                 num_positions(skipped),
                 self._name,
                 _TRIES,

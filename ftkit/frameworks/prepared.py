@@ -37,10 +37,9 @@ def refuse_ranks(manager: Manager) -> None:
     if manager.settings.group_world_size > 1:
         manager.shutdown()
         raise ConfigError(
-            "this replica has several processes, but each process is a replica in this ftkit integration; "
-            "start the processes with `ftkit launch --groups N` and "
-            "without torchrun. To shard a model over several processes, use FtkitStrategy(shard=True) or "
-            "your own training loop"
+            "this replica was started with several processes, but the framework integration in use needs one "
+            "process per replica; start the processes with `ftkit launch --groups N` and without torchrun. "
+            "To shard a model over several processes, use FtkitStrategy(shard=True) or your own training loop"
         )
 
 
@@ -238,8 +237,8 @@ class Prepared:
             self._finished = 0
         elif self._epoch < number:
             logger.warning(
-                "an earlier run of the script left this loop early and then finished. To continue training "
-                "from its checkpoint, pass a number above %d to epochs()",
+                "skipping the epochs() loop, because the loaded checkpoint is from a run that broke out of "
+                "the loop early and then finished. To continue training, pass a number above %d to epochs()",
                 self._finished,
             )
         while self._epoch < number and not self._finished:

@@ -315,7 +315,8 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         """
         if not self._is_in_job:
             logger.warning(
-                "fabric.broadcast() has no peers outside the training loop and returns its argument"
+                "fabric.broadcast() sends nothing and returns its argument, because this replica has not "
+                "joined the job yet or has left it. Call it inside the training loop"
             )
             return obj
         value = broadcast(self.manager, obj, src)

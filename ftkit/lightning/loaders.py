@@ -217,8 +217,9 @@ def whole(trainer: Any, loader: Any) -> Any:
         return loader
     if type(sampler) is not DistributedSampler:
         logger.warning(
-            "%s selects a part of the evaluation data for each replica. Replicas combine evaluation "
-            "results only as means, with sync_dist=True: use a sampler over the whole dataset",
+            "the sampler %s gives each replica only a part of the evaluation data, so metrics may be wrong: "
+            "ftkit combines evaluation results only by averaging values logged with sync_dist=True. Use a "
+            "sampler over the whole dataset",
             type(sampler).__name__,
         )
         return loader

@@ -17,7 +17,7 @@ from ftkit.manager import Manager, engine_of
 logger = logging.getLogger(__name__)
 
 _REFUSED = {
-    "cluster_environment": "ranks and the world size come from the job's quorum",
+    "cluster_environment": "ftkit sets the ranks and the world size from the live replicas",
     "model_averaging_period": "use ftkit.LocalSGD for post-local SGD",
 }
 
@@ -125,8 +125,8 @@ def check_trainer(trainer: Any) -> None:
 
 TIMER_REFUSAL = (
     "FtkitStrategy does not support max_time or train_time_interval together with accumulate_grad_batches, "
-    "because a replica that joins in the middle of a step cannot compare clocks after each batch: use "
-    'Timer(interval="epoch") and every_n_train_steps'
+    "because the replicas cannot synchronize a time check between the batches of one step. Use "
+    'Timer(interval="epoch") instead of max_time, and every_n_train_steps instead of train_time_interval'
 )
 
 

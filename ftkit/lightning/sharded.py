@@ -49,7 +49,10 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
         if trainer.state.fn == "fit" and not is_sharded(module):
             own = [name for name, _ in module.named_parameters(recurse=False)]
             if own:
-                raise ConfigError(f"move {', '.join(own)} into a submodule; only submodules are sharded")
+                raise ConfigError(
+                    "FtkitStrategy(shard=True) cannot shard parameters that belong directly to the "
+                    f"LightningModule; move {', '.join(own)} into a submodule"
+                )
             for part in _parts(module):
                 shard(part, mesh=self._mesh)
         return model

@@ -202,7 +202,8 @@ class SharedState:
         elif final:
             raise JobMismatch(
                 f"the peers train with the optimizers {theirs}, but this replica has {ours}. A hook that "
-                "replaces an optimizer must also do so in later epochs; guard it with `current_epoch >= n`"
+                "replaces an optimizer in epoch n must also do so on a replica that joins in a later epoch; "
+                "make the hook check `current_epoch >= n` instead of `current_epoch == n`"
             )
         strategy.precision_plugin.load_state_dict(state["precision"])
         for (initial, live), saved in zip(_lottery_tickets(self._trainer), state["unpruned"], strict=True):

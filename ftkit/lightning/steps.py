@@ -303,7 +303,10 @@ class Steps(Base):  # type: ignore[misc]  # see above
         The optimizer's LR schedulers are snapshotted, so that the `scheduler.step()` calls that follow can be
         undone.
         """
-        logger.warning("an update of %s has failed and cannot be repeated", type(optimizer).__name__)
+        logger.warning(
+            "skipping one update of the optimizer %s, because the step failed and cannot be repeated",
+            type(optimizer).__name__,
+        )
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         self._failed += [ScheduleBefore(s) for s in schedulers if s.optimizer is optimizer]
         count_updates(self.lightning_module.trainer, begun=-1, ended=-1)  # Lightning is about to add one

@@ -10,9 +10,14 @@ _REFUSED = {
     "fsdp": WHOLE_MODEL,
     "deepspeed": WHOLE_MODEL,
     "parallelism_config": WHOLE_MODEL,
-    "auto_find_batch_size": "all replicas need the same batch size. Find it without FtkitCallback and set it",
+    "auto_find_batch_size": (
+        "all replicas need the same batch size. Find the batch size in a run without FtkitCallback, and set "
+        "per_device_train_batch_size"
+    ),
     "save_on_each_node": ONE_WRITER,
-    "enable_jit_checkpoint": "on SIGTERM a replica leaves the job, and its peers keep the state",
+    "enable_jit_checkpoint": (
+        "ftkit handles SIGTERM itself. The replica leaves the job, and its peers keep the training state"
+    ),
 }
 
 
@@ -29,8 +34,10 @@ def check_training_arguments(args: Any) -> None:
     optimizer = str(getattr(args.optim, "value", args.optim))
     if optimizer.endswith(("layerwise", "lomo")):
         raise refuse(
-            f"optim={optimizer!r}", "it updates weights in the backward pass, before the commit vote"
+            f"optim={optimizer!r}",
+            "it updates the weights during the backward pass, before the replicas agree that the step "
+            "succeeded. Choose another optimizer",
         )
     if getattr(args, "use_vllm", False) and getattr(args, "vllm_mode", None) == "server":
-        raise refuse("vllm_mode='server'", "the server is tied to one main process, which may be lost")
+        raise refuse("vllm_mode='server'", "the vLLM server connects to a single replica, which may fail")
     check_backend("ddp_backend", args.ddp_backend, args.device)

@@ -111,7 +111,10 @@ def candidates(given: Any, output_dir: str) -> list[Path]:
             logger.warning("skipping the checkpoint %s, which is incomplete", folder)
         found += usable[:1]
     if not found:
-        logger.warning("there is no checkpoint to resume: this replica starts at step 0 or heals from a peer")
+        logger.warning(
+            "there is no checkpoint to resume from, so this replica will receive the training state from a "
+            "peer or start at step 0"
+        )
     return found
 
 

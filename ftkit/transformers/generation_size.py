@@ -48,8 +48,8 @@ def divide_generation_batch(args: Any, replicas: int) -> None:
         if replicas > 1 and steps != args.gradient_accumulation_steps and steps % replicas == 0:
             raise ConfigError(
                 f"import ftkit.transformers before you create the {type(args).__name__}. Otherwise ftkit "
-                "cannot tell whether you have set generation_batch_size, which counts all replicas, or "
-                "steps_per_generation"
+                "cannot tell whether you have set generation_batch_size or steps_per_generation. It needs to "
+                "know, because only generation_batch_size is divided among the replicas"
             )
         return
     total = getattr(args, _GIVEN)
@@ -57,8 +57,8 @@ def divide_generation_batch(args: Any, replicas: int) -> None:
         return
     if total % (replicas * args.per_device_train_batch_size) or total % (replicas * args.num_generations):
         raise ConfigError(
-            f"generation_batch_size={total} cannot be divided among {replicas} replicas: each part must be a "
-            f"multiple of per_device_train_batch_size={args.per_device_train_batch_size} and of "
+            f"generation_batch_size={total} cannot be divided among {replicas} replicas: each replica's part "
+            f"must be a multiple of per_device_train_batch_size={args.per_device_train_batch_size} and of "
             f"num_generations={args.num_generations}"
         )
     args.generation_batch_size = total // replicas

@@ -58,9 +58,9 @@ class Limits:
             return
         if has_same_arguments and state.max_steps != self._totals[0]:
             logger.warning(
-                "the checkpoint was planned for %d replicas and %d steps, but an epoch of %d replicas has "
-                "a different length, so training now ends at step %d. To keep the schedule, set "
-                "expected_replicas=%d",
+                "the checkpoint is from a run planned for %d replicas and %d steps. This run expects %d "
+                "replicas, which changes the number of steps per epoch, so training now ends at step %d. To "
+                "keep the original schedule, set expected_replicas=%d",
                 *(saved["replicas"], state.max_steps, replicas, self._totals[0], saved["replicas"]),
             )
         state.max_steps, state.num_train_epochs = self._totals

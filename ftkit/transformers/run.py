@@ -214,10 +214,10 @@ class Run:
         """Raise a `ConfigError` if the optimizer is about to apply a step that is not committed."""
         if not self._engine.step.committing:
             raise ConfigError(
-                "the Trainer is about to update the weights, but the replicas have not voted to commit the "
-                "step; run the last backward pass of each step inside trainer.training_step, where the vote "
-                "is held. Override training_step in a subclass instead of "
-                "assigning it after the Trainer was constructed"
+                "the Trainer is about to update the weights, but the replicas have not agreed that the step "
+                "succeeded. They agree in ftkit's wrapper around trainer.training_step, so the last backward "
+                "pass of each step must run in that method. To customize training_step, override it in a "
+                "subclass instead of assigning it after the Trainer was constructed"
             )
 
     def finish_step(self) -> None:

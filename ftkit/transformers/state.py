@@ -124,8 +124,8 @@ class TrainerParts:
                 objects[name].load_state_dict(saved)
             elif name.partition(".")[0] in owners:
                 raise JobMismatch(
-                    f"the other replicas hold {name}, which does not exist on this replica; create it in "
-                    "the constructor or in on_train_begin, so that its state can be loaded"
+                    f"the other replicas have the attribute {name}, which does not exist on this replica; "
+                    "create it in the constructor or in on_train_begin, so that its state can be loaded"
                 )
         self._load_scores(send_to_device(state["adalora"], self._device))
         # The logged loss is the mean over the steps that this process has computed.
