@@ -90,8 +90,8 @@ class Schedule:
     def met(self, reduced: Sequence[int], now: float) -> None:
         """Synchronize the checkpoint timer with the other replicas after a membership change.
 
-        `reduced` is the all-reduced result of the method `greeting`. From it, a new replica learns how old
-        the last checkpoint is.
+        `reduced` is the all-reduced result of the method `greeting`. It tells a new replica how old the last
+        checkpoint is.
 
         Without this exchange, each new replica would restart the timer. A job whose replicas are replaced
         often might then never write a checkpoint.
@@ -104,7 +104,7 @@ class Schedule:
         self._agreed, self.requested, self._last_at, self._retry_at = 0, False, now, math.inf
 
     def retry_later(self, now: float) -> None:
-        """Record that storage has refused a checkpoint."""
+        """Schedule another attempt after a checkpoint could not be written to storage."""
         self._retry_at = now + RETRY_S
 
 
@@ -135,15 +135,16 @@ def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
 def is_proven(*, remains: bool, known_age_s: float, lease_ttl: float, is_last: bool) -> bool:
     """Return whether this replica may complete or delete a checkpoint (invariant C2).
 
-    Only a replica that is certainly still in the job may do so. An excluded replica could otherwise overwrite
-    newer work. The caller must first check that the replica may commit steps (invariant I3).
+    A replica may do so only if it is certainly still in the job. An excluded replica could otherwise
+    overwrite a newer checkpoint. The caller must first check that the replica may commit steps (invariant
+    I3).
 
     `remains` is True if the function `remaining` lists the replica. `known_age_s` is the time since etcd or a
-    successful step last confirmed the replica's membership. This time must be below `lease_ttl`. After that,
-    the peers could have replaced the replica without its knowledge.
+    committed step last confirmed the replica's membership. It must be below `lease_ttl`, because after that
+    time the peers could have replaced the replica without its knowledge.
 
-    `is_last` is True if no peer keeps training. Only a takeover by new replicas could then replace this
-    replica, so the time limit does not apply.
+    `is_last` is True if no peer keeps training. The time limit then does not apply, because only newly
+    started replicas could replace this one.
     """
     return remains and (is_last or known_age_s < lease_ttl)
 
@@ -151,9 +152,8 @@ def is_proven(*, remains: bool, known_age_s: float, lease_ttl: float, is_last: b
 def has_no_state(version: Version, token: int) -> bool:
     """Return whether none of the replicas has trained since the job was started.
 
-    `version` identifies the newest training state that any of the replicas holds. `token` is the number with
-    which this start of the job has claimed the checkpoint directory. It is 0 if none of the replicas has such
-    a number yet.
+    `version` identifies the newest training state that any of the replicas holds. `token` is the fencing
+    token of the job's lock on the checkpoint directory. It is 0 if none of the replicas has a token yet.
     """
     return version <= FRESH or not token
 
@@ -173,7 +173,7 @@ def is_newer(stored: Version, version: Version) -> bool:
     """Return whether a checkpoint is far enough ahead of the state in memory to be loaded.
 
     `stored` is the version of the checkpoint, and `version` is the version in memory. The checkpoint must be
-    at least two steps ahead (invariant C3). A lead of one step only means that the replicas missed the result
-    of their last commit vote.
+    at least two steps ahead (invariant C3). If it is one step ahead, the replicas merely did not learn that
+    their last step was committed.
     """
     return stored > version and stored.step > version.step + 1

@@ -16,9 +16,9 @@ from ftkit.core.model import Quorum
 
 
 class Held(NamedTuple):
-    """What one replica tells the others when they compare their training states.
+    """One replica's input to a comparison of the replicas' training states.
 
-    The replicas use these reports to choose the correct state. See `choose`.
+    The function `choose` uses these inputs to decide which state is correct.
     """
 
     digest: int
@@ -124,12 +124,12 @@ class Drift:
         return Held(digest, self._healed_at)
 
     def compared(self, made: Plan, replica_id: str) -> None:
-        """Record which members have diverged."""
+        """Record the result of a comparison of state hashes. `made.drifted` lists the diverged replicas."""
         self.found = bool(made.drifted)
         self.own_again = replica_id in made.drifted and self._drifted_at is not None
 
     def healed(self, made: Plan, replica_id: str) -> None:
-        """Record that this member has received its state."""
+        """Record that this replica has received a copy of the training state from its peers."""
         self._healed_at = made.version.step
         if replica_id in made.drifted:
             self._drifted_at = made.version.step

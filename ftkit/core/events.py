@@ -20,13 +20,13 @@ from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, R
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
 """The name of one kind of etcd key of a job.
 
-For example, `members` has one key per running replica. `epoch`, `abort` and `finished` have only one key
-each. Events give the name of such a single key as "".
+For example, the kind `members` has one key per running replica. The kinds `epoch`, `abort` and `finished`
+have only one key each. In events about those three keys, the field `name` is "".
 """
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """A key was written, or deleted (`value` is None)."""
+    """The event that an etcd key was written or deleted. After a deletion, `value` is None."""
 
     section: Section
     name: str
@@ -78,9 +78,9 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     of quorum 7. If the ranks have already left quorum 7, they do not accept quorum 8.
     """
     salvages: bool = False
-    """Whether a background thread made this request, in order to finish the current step in a new quorum.
+    """Whether the ranks want the new quorum in order to finish a step that a peer's failure interrupted.
 
-    See `Ticket.salvages`.
+    A background thread makes such a request. See `Ticket.salvages`.
     """
     shrink_only: bool = False
     few_will_do: bool = False
@@ -91,7 +91,7 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     The rank sends a new request when this set changes.
     """
     trains_since: int | None = None
-    """The step since which the ranks have trained without missing a step; see `Ticket.trains_since`."""
+    """The step at which the ranks began their current unbroken run of steps; see `Ticket.trains_since`."""
     resumed: bool = False
     """Whether the ranks have just loaded a checkpoint from `checkpoint_dir`.
 
@@ -101,8 +101,8 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     offered: int | None = None
     """The id of the last quorum that the ranks were offered before this request, or None.
 
-    A request and an offer can cross on their way between the ranks and the keeper process. The keeper detects
-    this by comparing ids, and ignores a request that is older than its latest offer.
+    A rank may send a request while a new offer from the keeper is still on its way to the rank. The keeper
+    detects this by comparing ids, and ignores the outdated request.
 
     If the ranks have discarded the offer with this id, `failed` gives the reason.
     """
@@ -110,8 +110,8 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     def may_take(self, quorum: Quorum) -> bool:
         """Return whether the existing `quorum` can satisfy this request for a new quorum.
 
-        `quorum` was prepared as the successor of an earlier quorum. Other members may already be waiting in
-        it. Using it is cheaper than forming yet another quorum, which would interrupt those members.
+        `quorum` was prepared in the background while an earlier quorum was training. Other members may
+        already be waiting in `quorum`. Forming yet another quorum would interrupt those members.
         """
         return self.offered is not None and self.offered < quorum.id and self.left < quorum.after
 
@@ -162,7 +162,7 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     """A message that the ranks are exiting gracefully, so that their exit does not count as a crash.
 
     Each rank sends its own message. The state machine receives one event when all ranks have done so. If a
-    rank leaves without `planned`, the event follows after a short wait instead.
+    rank's message has `planned=False`, the keeper waits only briefly for the other ranks.
 
     `finished` is True if training is complete and no operator asked the ranks to leave.
     """
@@ -170,17 +170,17 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     how: str = "left"
     version: Version = FRESH
     planned: bool = False
-    """Whether the other members agreed, in this group's last commit vote, to continue without it."""
+    """Whether the other members agreed, at the end of this group's last step, to continue without it."""
     finished: bool = False
     trains_since: int = 0
-    """The step since which the ranks have trained without missing a step."""
+    """The step at which the ranks began their current unbroken run of steps."""
 
 
 class Frozen(msgspec.Struct, frozen=True):
     """The event that a rank's process has been suspended for `freeze_grace` seconds, or has resumed.
 
-    Typical causes are SIGSTOP and debuggers. The same event excludes a hung replica group (`core/hang.py`)
-    from the quorum.
+    Typical causes of a suspension are SIGSTOP and debuggers. The keeper also sends this event when the
+    replica group hangs (`core/hang.py`), in order to exclude the group from the quorum.
     """
 
     on: bool
@@ -188,10 +188,10 @@ class Frozen(msgspec.Struct, frozen=True):
 
 
 class Held(msgspec.Struct, frozen=True):
-    """The confirmation that a `Hold` request has been carried out in etcd.
+    """The confirmation that this replica's etcd keys were written or deleted, as requested by `Hold`.
 
-    If `member` is True, this replica's member key is stored under its current lease. If `ticket` is set, that
-    request for a quorum is stored too. If `member` is False, neither key exists.
+    If `member` is True, etcd now holds the key that registers this replica. If `ticket` is set, etcd also
+    holds that request for a quorum. If `member` is False, neither key exists.
     """
 
     ticket: Ticket | None
@@ -217,19 +217,20 @@ class ProposalFailed(msgspec.Struct, frozen=True):
 class Silence(msgspec.Struct, frozen=True):
     """The event that etcd has stopped responding (`on=True`) or responds again (`on=False`).
 
-    During an outage, the cached keys may be stale, so no member is evicted (invariant I3).
+    During an outage, the cached keys may be stale, so this replica excludes no peer (invariant I3).
 
     An outage begins when the lease has not been renewed for longer than its TTL. That also happens if the
-    keeper process, which renews the lease, was suspended. The keeper sends this event before any other.
+    keeper process, which renews the lease, was suspended. The state machine learns of an outage before it
+    handles any other event.
     """
 
     on: bool
     stood_still: bool = False
-    """Whether the cause was a suspension of this process. The group's ranks may have been suspended too."""
+    """Whether etcd only seemed silent because the keeper was suspended, possibly with the group's ranks."""
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """Time has passed."""
+    """The event that a timer has expired, so that the state machine must check its deadlines."""
 
 
 RankEvent: TypeAlias = Want | Entered | Failed | Leaving | Goodbye
@@ -252,9 +253,9 @@ class Hold(msgspec.Struct, frozen=True):
     record: Record | None
     ticket: Ticket | None
     occasion: int = 0
-    """A counter that distinguishes a new request from a retry.
+    """A counter that distinguishes a new write request from a retry of the previous one.
 
-    The counter increases whenever the keys must be written again.
+    The counter increases whenever this replica's etcd keys must be written again.
     """
 
 
@@ -293,8 +294,8 @@ class PutQuorum(msgspec.Struct, frozen=True):
 
     If a condition fails, the answer is `ProposalFailed`. The etcd watch reports a successful write.
 
-    The write also deletes the key `finished`, unless `finished_revision` is None or the quorum has
-    `finished_at`.
+    If `finished_revision` is set and `quorum.finished_at` is None, training resumes. The write then also
+    deletes the key `finished`.
 
     `by_time` means that etcd has lost quorums of this job. The quorum id must then be at least the result of
     `number_by_time` (I9).
@@ -317,7 +318,7 @@ class WatchTickets(msgspec.Struct, frozen=True):
 
 
 class AckControl(msgspec.Struct, frozen=True):
-    """Ask etcd to delete an operator's request, which is now being carried out."""
+    """A request to delete an operator's drain or evict command from etcd, which acknowledges the command."""
 
     what: str
 

@@ -1,8 +1,8 @@
 """Measure goodput: the fraction of a job's time that goes into successful training steps.
 
 The rest of the time is lost, and is counted by cause. Every replica keeps the totals in a `Ledger`. Every few
-steps, the replicas synchronize the totals in the all-reduce that ends a step (the commit vote). The totals
-therefore survive the loss of a replica. A copy in etcd (`Totals`) survives the loss of all replicas.
+steps, the replicas synchronize the totals in the all-reduce that ends a step. The totals therefore survive
+the loss of a replica. A copy in etcd (`Totals`) survives the loss of all replicas.
 
 The module has no clock, I/O or threads.
 """
@@ -118,16 +118,16 @@ class Ledger:
         self._streak = 0
         """How many steps in a row this replica has taken part in. A missed step resets the count."""
         self.is_open = False
-        """Whether the ledger has started counting.
+        """Whether this replica has started to count productive and lost time.
 
-        Counting starts when the ledger gets the job's earlier totals, either through `open` or from a peer.
+        Counting starts when the replica gets the job's earlier totals, either through `open` or from a peer.
         """
 
     def open(self, stored: Totals, run: str, now: float) -> None:
-        """Start counting, and continue from the totals `stored` that were read from etcd.
+        """Start counting productive and lost time, continuing from the totals `stored` in etcd.
 
-        Call this after `add`. `now` is the Unix time. The time since the last stored step counts as lost. If
-        the job is being trained again from the beginning, the totals start from zero.
+        Call this method after the first call of `add`. `now` is the Unix time. The time since the last stored
+        step counts as lost. If the job is being trained again from the beginning, the totals start from zero.
         """
         self.is_open = True
         is_repeat = stored.end == "finished" and self._first <= stored.highest
@@ -184,11 +184,11 @@ class Ledger:
         return 0.0 if disruption is None else excess_s
 
     def words(self, rank: int) -> list[int]:
-        """Encode the totals as integers for a MAX all-reduce, which selects one replica's totals.
+        """Encode this replica's totals of productive and lost time as integers for a MAX all-reduce.
 
-        The replica that has taken part in the most consecutive steps should win, because it knows best how
-        the time was spent. The high bits of every integer therefore hold a priority that grows with that
-        count. The lowest `rank` wins a tie.
+        The all-reduce should select the totals of the replica with the most consecutive steps, because that
+        replica knows best how the time was spent. The high bits of every integer therefore hold a priority
+        that grows with the number of consecutive steps. The lowest `rank` wins a tie.
         """
         if not self.is_open:
             return [0] * NUM_WORDS
@@ -206,7 +206,7 @@ class Ledger:
             self._seconds, self.is_open = [value / 1e3 for value in millis], True
 
     def totals(self, quorum_id: int, run: str, time: float) -> Totals:
-        """Return the totals. `time` is the Unix time of the last step that was added."""
+        """Return the job's productive and lost time. `time` is the Unix time of the last counted step."""
         *lost, productive_s = (round(seconds, 3) for seconds in self._seconds)
         return Totals(
             productive_s=productive_s,

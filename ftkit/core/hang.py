@@ -22,7 +22,7 @@ ends the wait for all of them.
 
 
 class Activity(NamedTuple):
-    """What the training threads of a group are doing."""
+    """A snapshot of what the training threads of a replica group are doing, used to detect a hang."""
 
     progress: object
     """A value that changes whenever one of the threads makes progress."""
@@ -31,9 +31,9 @@ class Activity(NamedTuple):
     asks: bool
     """Whether all training threads are waiting for a quorum."""
     allowed_s: float = 0.0
-    """How many seconds the current block of the script may run before it can count as a hang.
+    """The time limit, in seconds, of the `Manager.section` block that the script is in.
 
-    A script declares such a block with `Manager.section`. The value is 0 outside such a block.
+    The block cannot count as a hang before this time has passed. The value is 0 outside such a block.
     """
 
 

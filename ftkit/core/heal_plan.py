@@ -52,8 +52,8 @@ def plan(
     stored in `quorum`. With `init_sync`, members that start together copy the first member's initial state.
 
     `new` names the members that have not trained since they started. Such a member may have loaded a
-    checkpoint, which can lack parts of the live state. If a peer has reached the same version by training,
-    the new member therefore copies that peer's state.
+    checkpoint, and a checkpoint can lack parts of the training state. The member therefore copies the state
+    from any peer that has reached the same version by training.
 
     Raises:
         KeyError: `replica_id` is not a member of the quorum.

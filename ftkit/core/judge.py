@@ -32,9 +32,9 @@ def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, fro
 def is_superseded(quorum: Quorum, newest: Quorum | None, *, goes_on: bool) -> bool:
     """Return whether the quorum `newest` has replaced `quorum`.
 
-    A newer quorum normally replaces an older one at once. The exception is a successor that was prepared
-    while the members keep training in `quorum`. If this replica will switch to that successor (`goes_on`), it
-    stays in `quorum` until the switch, so the result is False.
+    A newer quorum normally replaces an older one at once. However, `newest` may have been prepared in the
+    background while `quorum` keeps training. If this replica takes part in that planned switch (`goes_on`),
+    it stays in `quorum` until the switch, and the result is False.
     """
     if newest is None or newest.id <= quorum.id:
         return False
@@ -76,7 +76,7 @@ def is_over(seen: Seen, abort: Abort) -> bool:
 
 
 def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
-    """Return whether the other members have continued from `quorum` without this member."""
+    """Return whether the other members have replaced `quorum` with a quorum that excludes this replica."""
     newest = seen.quorum
     gone_on = newest is not None and newest.id > quorum.id and newest.after != quorum.id
     return gone_on and seen.seat(replica_id) is None
@@ -98,9 +98,9 @@ def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
 
     Without this check, a late group would repeat all training alone, and might overwrite the result.
 
-    The result is False if a live member is still training or holds the final state, because the group can
-    join that member. The result is also False if the group was in the job's last quorum. Such a group has
-    missed at most one step, so it runs its script to the end.
+    The result is False if the group can join a live member that is still training or holds the final state.
+    The result is also False if the group was in the job's last quorum. Such a group has missed at most one
+    step, so it runs its script to the end.
     """
     finished = seen.finished
     if finished is None or want.version.step > finished.version.step:
@@ -122,8 +122,8 @@ def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
 def final_step(seen: Seen, run: Run) -> int | None:
     """Return the step at which this run of the job finished, or None if training may continue.
 
-    Training may continue even after one replica has reported the end, if a waiting member has more steps to
-    run (invariant I11).
+    One replica's report that training has finished is not always final. Training continues if a member that
+    is waiting for a quorum has more steps to run (invariant I11).
     """
     finished = seen.finished
     if finished is None or not run.has_ended(finished):

@@ -5,7 +5,8 @@ discriminator's step before another replica has begun that step. The first repli
 generator, while the second is still at the discriminator. They would average gradients of different
 parameters.
 
-To prevent that, a replica in the middle of an iteration finishes the iteration without committing a step.
+To prevent this mismatch, a replica that is in the middle of an iteration discards the remaining steps of that
+iteration.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Loop:
         If so, this rank commits nothing until the next iteration.
         """
         self.is_ahead = False
-        """Whether this rank must wait for another rank of its replica group to get out of a failed step.
+        """Whether this rank must wait until another rank of its replica group has left a failed step.
 
         This happens if the failure occurred after the other rank began the step, but before this rank did.
         """
@@ -41,7 +42,8 @@ class Loop:
         self.has_top = False
         """Whether it is known which optimizer step comes first in an iteration of the training loop.
 
-        Without that knowledge, positions cannot be compared. All replicas then report position 0.
+        Until the first step is known, the replicas cannot compare their positions in the loop. They all
+        report position 0.
         """
 
     def begin(self) -> None:
@@ -49,7 +51,7 @@ class Loop:
         self._has_begun = True
 
     def end(self, following: int) -> None:
-        """Record that the current optimizer step is over, whether or not the replicas voted on it.
+        """Record that the current optimizer step is over, whether it was committed or discarded.
 
         `following` is the index of the next step within the loop iteration. An index of 0 starts a new
         iteration.

@@ -61,7 +61,8 @@ class Member:
         self.inside = False
         """Whether the ranks have entered the quorum that is stored in `self.running`.
 
-        The value is False while they are joining the job and wait for their peers to switch to that quorum.
+        The value is False while the ranks are joining the job and are waiting for their peers to switch to
+        that quorum.
         """
         self.first_version: Version | None = None
         """The version of the training state after the first committed step in the current quorum.
@@ -71,7 +72,7 @@ class Member:
         self.following: Quorum | None = None
         """The next quorum, if one has been prepared while the ranks keep training in the current quorum.
 
-        The ranks may have entered it already, because they report a switch only afterwards.
+        The ranks may already be in the next quorum, because they report a switch only after making it.
         """
         self._planned: dict[int, Quorum] = {}
         """Every quorum that was offered to the ranks as the successor of the current quorum, by id.
@@ -89,10 +90,10 @@ class Member:
         self._waited_in = 0
         """The id of the newest quorum in which a rank of this group waited a long time for its peers."""
         self._yields = 0.0
-        """The time until which this replica must not restart the job alone, or 0 if it need not wait.
+        """The time until which this replica must not continue the job alone, or 0 if it need not wait.
 
-        A replica waits like this after it was suspended, because its peers may have trained further in the
-        meantime (invariant I9).
+        The wait follows a suspension of the replica, during which its peers may have trained further
+        (invariant I9).
         """
         self._is_past = False
         """Whether the other replicas have restarted the job without this replica.
@@ -106,7 +107,7 @@ class Member:
         self._abort: Abort | None = None
         self._proposing = Proposing(replica_id, policy)
         self._over: dict[int, bool] = {}
-        """Maps the id of each recently ended quorum to whether the peers continued without this replica.
+        """For each recently ended quorum, by id: whether the peers continued without this replica.
 
         A quorum is added when the ranks are told of its end.
         """
@@ -125,8 +126,8 @@ class Member:
     def handle(self, *events: ev.Event, now: float) -> list[ev.Effect]:
         """Handle a batch of events, and return the actions (effects) that the caller must now perform.
 
-        Batching saves time in a large job. Applying one event is cheap, but choosing the actions examines all
-        members, and that happens only once per call.
+        Batching saves time in a large job. Choosing the actions is expensive because it examines all members,
+        and it is done only once per batch.
         """
         for event in events:
             self._absorb(event, now)
@@ -244,11 +245,11 @@ class Member:
     def _renew_ticket(self) -> None:
         """Create this member's request (ticket) for a new quorum.
 
-        The request asks for a quorum id above all ids that this member has seen. This also tells the other
-        members which ids are taken.
+        The request asks for a quorum id above all ids that this member has seen. The other members thus learn
+        which ids are already used.
 
-        The id in an abort notice counts as taken too. Such a notice ends all quorums up to its id, and a
-        dying replica may write one even after etcd has lost the quorum itself.
+        The id in etcd's `abort` key counts as used too, because that key ends all quorums up to its id. A
+        dying replica may write the key even after etcd has lost the quorum itself.
         """
         aborted = 0 if self.seen.abort is None else self.seen.abort.epoch
         want = self.want or ev.Want(version=self.first_version or FRESH)
@@ -424,8 +425,8 @@ class Member:
     def _knows_all(self, quorum: Quorum) -> bool:
         """Return whether the addresses of all members of `quorum` have arrived from etcd.
 
-        The addresses can arrive later than the quorum itself. If one is missing for too long, a replica that
-        is waiting for a quorum declines `quorum`.
+        The addresses can arrive later than the quorum itself. If this replica has requested a quorum and an
+        address stays missing for too long, this replica declines `quorum`.
         """
         unknown = [s.replica_id for s in self.seen.in_doubt(quorum) if not is_live(self.seen, s)]
         if not unknown:
@@ -471,7 +472,8 @@ class Member:
     def _restore_quorum(self) -> bool:
         """Write this replica's last quorum to etcd again if etcd has lost its data (invariant I8).
 
-        Write nothing if the peers may have moved on to a newer quorum (invariant I9).
+        Write nothing if the peers may have moved on to a newer quorum (invariant I9). Return whether a write
+        is needed.
         """
         last, seen = self.last_quorum, self.seen.quorum
         if last is None or self._yields or self._is_past or (seen is not None and seen.id > last.id):
@@ -557,7 +559,7 @@ class Member:
             self._sleep_until(answer.until)
 
     def _why_waiting(self, order: tuple[str, ...]) -> str:
-        """Return the reason why this member, which does not propose, is not in a quorum."""
+        """Explain why this replica is waiting for a quorum. `order` lists the peers that may form one."""
         quorum, limit = self.seen.quorum, self.policy.max_replicas
         if quorum is not None and 0 < limit <= len(quorum.seats) and not self.seen.seat(self.replica_id):
             return f"waiting as a spare, because the quorum already has max_replicas={limit} members"
@@ -569,7 +571,7 @@ class Member:
             self._emit("waiting", ev.Waiting(reason), once=True)
 
     def _missing_abort(self) -> Abort | None:
-        """Return the notice of a quorum's failure that this replica has yet to write to etcd, or None.
+        """Return the failure notice that this replica must still write to etcd's `abort` key, or None.
 
         No notice is written while the cached etcd keys may be stale. Other replicas may have restarted the
         job and reused the quorum id, so the notice could abort their quorum (invariant I9).

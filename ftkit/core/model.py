@@ -17,8 +17,8 @@ T = TypeVar("T")
 SCHEMA = 2
 """The version of the protocol between replicas. Replicas with different versions refuse to share a job.
 
-Raise it when replicas of two releases would misunderstand each other. Keys of every earlier version must
-remain readable.
+Increase this number when replicas of two releases would misunderstand each other. The etcd keys of every
+earlier version must remain readable.
 """
 
 ANY_SHAPE = "[?]"
@@ -87,9 +87,9 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     id is reused (invariant I9).
     """
     after: int = 0
-    """The id of the quorum in which the members keep training while this one is prepared, or 0.
+    """The id of the previous quorum, if its members keep training while this one is prepared.
 
-    The members switch from that quorum to this one together, at the end of a step. The value is 0 if all
+    The members switch from the old quorum to this one together, at the end of a step. The value is 0 if all
     members had stopped training and were waiting for a new quorum.
     """
     finished_at: int | None = None
@@ -147,7 +147,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str = ""
     pid: int = 0
     rendezvous: str = ""
-    """The address (host:port#key) of this replica's store, through which a quorum's members can connect."""
+    """The address (host:port#key) of this replica's rendezvous store, which peers use to connect."""
     transports: tuple[str, ...] = ()
     """For each rank of the group, the address from which peers can download its training state."""
     fingerprint: str = ""
@@ -188,8 +188,8 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     few_will_do: bool = False
     """Whether the member accepts a quorum with fewer than `min_replicas` members.
 
-    This is needed when a failure occurs in the middle of a loop iteration, where new replicas cannot join.
-    The smaller quorum commits no steps. It only lets the member run on to the point where they can join.
+    New replicas cannot join in the middle of a training loop iteration. After a failure at such a point, the
+    member uses a smaller quorum to reach the end of the iteration. That quorum commits no steps.
     """
     unreached: tuple[str, ...] = ()
     """The live peers that this replica could not reach during its last failed attempt to connect."""
@@ -199,7 +199,7 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     The other replicas may have kept training in the meantime. This replica's state may therefore be outdated.
     """
     trains_since: int | None = None
-    """The step since which this replica has trained without missing a step.
+    """The step at which this replica began its current unbroken run of steps.
 
     For example, the value is 500 for a replica that joined the job at step 500. The value is None if the
     replica has not trained yet.
@@ -235,9 +235,9 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str = ""
     version: Version = FRESH
     earlier: str = ""
-    """The id of an earlier start of this replica, if the current quorum still lists that start.
+    """The id of the replica's process from before a restart, if the current quorum still lists that id.
 
-    The notice proves that this earlier process has exited too.
+    This exit notice then also proves that the earlier process has exited.
     """
 
     def proves(self, incarnation: str) -> bool:
@@ -260,7 +260,7 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: float = 0.0
     training: int = 0
     trains_since: int = 0
-    """The step since which the replica that wrote this record had trained without missing a step.
+    """The step at which the author of this record began its last unbroken run of steps.
 
     For example, the value is 500 for a replica that joined the job at step 500.
     """
@@ -289,9 +289,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return bool(self.id or self.launched)
 
     def has_ended(self, finished: Finished) -> bool:
-        """Return whether the end-of-training record `finished` was written by this run.
+        """Return whether the end-of-training record `finished` was written during this launch of the job.
 
-        A run without an id or a launch time is assumed to be the run that wrote the record.
+        If this launch has neither an id nor a start time, the record is assumed to belong to it.
         """
         if self.training > finished.training:
             return False
@@ -326,7 +326,8 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     start_timeout: float = 60.0
     """The `start_timeout` of the replica that created the job. Only `ftkit status` reads it.
 
-    Unlike the other settings here, `start_timeout` and `expected_replicas` may differ between replicas.
+    Replicas may use different values for `start_timeout` and `expected_replicas`, although they must agree on
+    the job's other settings.
     """
     group_world_size: int = 1
     """The number of ranks of each group; 0 if the groups may have different numbers."""
@@ -344,7 +345,7 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     token_sha256: str = ""
     """The hash of the token, which is stored instead of `token` if the user has set `FTKIT_TOKEN`."""
     fingerprint: str = ""
-    """The fingerprint of the first member's model."""
+    """A hash of the parameter names, shapes and dtypes of the first member's model."""
     layout: tuple[str, ...] = ()
     """One `name shape dtype` line per model parameter, used to explain a mismatch of `fingerprint`."""
 

@@ -17,13 +17,13 @@ from ftkit.core.model import Quorum, Record
 
 
 class Plane(msgspec.Struct, frozen=True, kw_only=True):
-    """A set of ranks that communicate across the replica groups, and this rank's position in it."""
+    """The ranks that all-reduce together across the replica groups, and this rank's position among them."""
 
     name: str
     rank: int
     size: int
     groups: tuple[range, ...] = ()
-    """For each replica group, the rank numbers that its processes have in this set.
+    """For each replica group, the ranks that its processes have in the all-reduce across groups.
 
     For example, groups of two and three processes give `range(0, 2)` and `range(2, 5)`. The tuple is empty if
     all groups shard the model in the same way.
@@ -35,8 +35,8 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
     def speaks(self) -> bool:
         """Whether this rank acts on behalf of its whole replica group.
 
-        Some operations need only one rank from each group. If the set contains several ranks of a group, the
-        first of them takes that role.
+        Some operations need only one rank from each group. If several ranks of a group take part in the same
+        all-reduce across groups, the first of them acts for the group.
         """
         return not self.groups or self.rank == self.groups[self.group].start
 

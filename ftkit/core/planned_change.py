@@ -33,9 +33,9 @@ def restarts_pause(previous: Quorum | None, running: Quorum) -> bool:
 
     `previous` is the last quorum that committed a step before `running`, if the caller knows it.
 
-    No new pause is needed if `running` has only lost members since `previous`. A crashed replica can
-    therefore usually rejoin at once. A new pause is needed if both quorums have the same members. That
-    happens when a joining replica dies while it receives the state.
+    The result is False if `running` has only lost members since `previous`, so a crashed replica can usually
+    rejoin at once. The result is True if members were added, or if both quorums have the same members. The
+    members stay the same when a joining replica dies while it receives the state.
     """
     return previous is None or not {s[:2] for s in running.seats} < {s[:2] for s in previous.seats}
 
@@ -103,8 +103,8 @@ def _admitted_joiners(
 ) -> tuple[list[Seat], float | None]:
     """Choose the waiting replicas that may join the running job now.
 
-    Return their entries for the next quorum, and the time at which to check again, if any. Requests are
-    collected for a short time, so that one change of quorum serves several of them.
+    Return the chosen replicas' entries for the next quorum, and the time at which to check again, if any.
+    Join requests are collected for a short time, so that several replicas can join in one quorum change.
 
     A replica that cannot reach a current member is not admitted. The members would otherwise wait for a
     connection that never comes (invariant I6).

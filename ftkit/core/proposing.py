@@ -27,8 +27,8 @@ The first replica writes at once. Each backup waits this much longer than the on
 class Proposing:
     """The logic with which one replica decides to write the next quorum to etcd.
 
-    The replica first checks whether a quorum may form. It then waits for its turn, because other replicas may
-    write the same quorum.
+    The replica first checks whether a quorum may form. Up to three replicas may try to write the same quorum,
+    so each of them then waits for a different delay.
     """
 
     def __init__(self, replica_id: str, policy: Policy) -> None:
@@ -52,8 +52,8 @@ class Proposing:
         Return either the quorum to write, or a `Wait` with the reason and the time at which to check again.
 
         While this replica is training, `at_work` holds the current quorum and the state version after that
-        quorum's first step. Otherwise it is None. Several replicas may write the quorum, and `place` is this
-        replica's position in their order.
+        quorum's first step. Otherwise `at_work` is None. Several replicas may try to write the quorum, one
+        after another. `place` is this replica's position in that order.
         """
         finished_at = None
         if at_work is None:

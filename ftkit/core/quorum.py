@@ -18,7 +18,7 @@ from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, 
 NUM_PROPOSERS = 3
 
 MAX_ABSENT = 100
-"""The most replicas that one etcd transaction checks for being absent.
+"""The maximum number of replicas whose absence from etcd is checked in one transaction.
 
 A new quorum may drop replicas that have disappeared from etcd. The transaction that writes the quorum checks
 that they have not come back. etcd allows only 128 conditions per transaction.
@@ -47,11 +47,11 @@ class View(msgspec.Struct, kw_only=True):
     The times come from the caller's clock.
     """
     behind: set[str] = set()
-    """The replicas whose entry in this local copy may be outdated.
+    """The replicas whose cached etcd entry may be outdated.
 
     For example, a replica restarts and joins a new quorum. etcd may deliver the new quorum before it delivers
-    the replica's new entry. The old entry then does not match the quorum, which must not be mistaken for a
-    second restart.
+    the replica's new entry. The old entry then does not match the quorum. This mismatch must not be mistaken
+    for a second restart.
     """
     emptied: bool = False
     """Whether etcd has lost data (invariant I9).
@@ -70,7 +70,7 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
     after: int = 0
     """The id of the quorum that keeps training while the proposed one is prepared, or 0 if none does."""
     absent: tuple[str, ...] = ()
-    """The members that the new quorum evicts because their etcd keys have been missing for a long time.
+    """The members that the new quorum excludes because their etcd keys have been missing for a long time.
 
     The proposal is valid only while those keys are still missing.
     """
@@ -272,15 +272,16 @@ def _wait_to_replace(
 ) -> Wait | None:
     """Decide whether to wait before forming a quorum without members that may still be alive.
 
-    This is rule 4 of `decide`. `unproven` lists those members. There are two reasons to wait for them:
+    `unproven` lists the members that may still be alive. There are two reasons to wait for them (rule 4 of
+    `decide`):
 
     1. They may still be training, and two quorums must never train at once (invariant I3).
 
     2. They may have the only copies of the newest state (invariant I1).
 
-    The second case arises if other members request a new quorum, but have not yet received the state with
-    which the current quorum started. `begun` is then the time since which they have been asking. A joining
-    replica is no substitute, because it lacks the steps that the current quorum has committed.
+    The second reason applies if the members that request a new quorum have not yet received the newest state.
+    `begun` is then the time at which they first asked. A joining replica cannot supply that state, because it
+    lacks the steps that the current quorum has committed.
     """
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
@@ -309,11 +310,11 @@ def _wait_to_lead(
 ) -> Wait | None:
     """Delay a new quorum if all of its members were recently suspended (invariant I9).
 
-    Other replicas may have kept training in the meantime. The delay gives them time to restart from a
-    checkpoint, whose state would be newer.
+    Other replicas may have kept training during the suspension, and may have crashed since. The delay gives
+    them time to restart from a checkpoint that is newer than the suspended members' state.
 
-    There is no delay once training has finished, because the other members will not restart. A replica that
-    missed the end then continues alone to the end of its script.
+    There is no delay once training has finished, because the other replicas will not restart. A replica that
+    was suspended at the end of training then runs the rest of its script alone.
     """
     until = max(view.tickets_seen.get(r, now) for r in chosen) + policy.takeover_after
     if now >= until or view.finished is not None or not all(candidates[r].stood_still for r in chosen):

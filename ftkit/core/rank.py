@@ -5,7 +5,8 @@ performs that action and reports the result. The caller is usually the training 
 a background thread may take over to finish the current step. The simulation is a caller too.
 
 All ranks of a group move through the phases together. They exchange their status before each phase
-(`group_status`, `apply_group_status`) and after each commit vote (`count`, `conclude`).
+(`group_status`, `apply_group_status`). They also do so after the replicas have voted on whether to commit a
+step (`count`, `conclude`).
 """
 
 from __future__ import annotations
@@ -24,20 +25,21 @@ from ftkit.core.vote import ballot, tally
 LEAVE_S = 1.0
 """The seconds for which a leaving member keeps training while a quorum without it is prepared.
 
-This lets the other members continue without losing a step.
+The delay lets the other members continue without losing a step.
 """
 
 ALL_LEAVE = 1 << 60
-"""The value that a replica sends in the commit vote, instead of the next quorum's id, in order to leave.
+"""A special quorum id with which a replica announces that it wants to leave the job.
 
-If all replicas send this value, they all leave the job at once.
+At the end of each step, the replicas all-reduce the id of the quorum for the next step. If all of them send
+this value, they all leave at once.
 """
 
 SERVES_AGAIN = 100
-"""For how many steps a replica refuses new replicas after it has failed to send its state to one."""
+"""The number of steps for which a replica blocks joins after it has failed to send its state to a joiner."""
 
 OTHERS = 3
-"""How many times more failures a rank tolerates in total than failures that it has caused itself.
+"""The factor by which the limit on all failures exceeds the limit on a rank's own failures.
 
 A rank gives up after more than `max_retries` failures of its own in a row. It also gives up after more than
 `OTHERS * max_retries` failures of any origin in a row. Failures that one peer has clearly caused do not count
@@ -96,7 +98,7 @@ class Rank:
         self.phase = Phase.OUT
         self.version = FRESH
         self.trains_since: int | None = None
-        """The step since which this rank has trained without missing a step.
+        """The step at which this rank began its current unbroken run of steps.
 
         For example, the value is 500 for a rank that joined the job at step 500. The value is None before the
         rank's first quorum.
@@ -116,7 +118,7 @@ class Rank:
         """Whether training is complete and this rank has the final training state."""
         self.quorum: Quorum | None = None
         self.following: Quorum | None = None
-        """The planned next quorum. The members enter it at the first commit vote where all are ready."""
+        """The planned next quorum. The members switch to it after the first step at which all are ready."""
         self.plan: Plan | None = None
         """The outcome of the last rendezvous with the other replicas.
 
@@ -146,7 +148,7 @@ class Rank:
         self.planned = False
         """Whether this replica group is leaving the job in an orderly way.
 
-        The replicas agreed on the departure in a commit vote, so no step is lost.
+        All replicas agreed on the departure at the end of a step, so no step is lost.
         """
         self.rests = False
         """Whether the replicas are training on their own, between two synchronizations.
@@ -157,7 +159,8 @@ class Rank:
         self.question = 0
         """The sequence number of a failed collective that this rank must repeat, or 0 if there is none.
 
-        This concerns only collectives that run between two steps. They fail if a peer dies.
+        Only collectives that run between two training steps are repeated. Such a collective fails if a peer
+        dies.
         """
         self.all_ask = False
         """Whether all replicas were interrupted in the same collective, so that they can repeat it together.
@@ -166,7 +169,7 @@ class Rank:
         collective each of them was in.
         """
         self._serves_from = 0
-        """The first step at which replicas may join again, after this member failed to send its state."""
+        """The step until which this replica blocks joins, because it failed to send its state to a joiner."""
         self.gave_up = ""
         """The reason why this rank has stopped retrying."""
         self.drift = Drift(digest_every)
@@ -184,15 +187,15 @@ class Rank:
         successor of quorum 7. If the rank has already left quorum 7, it does not accept quorum 8.
         """
         self._void = 0
-        """This rank must not enter any quorum with an id up to this value.
+        """The highest quorum id that this rank must skip.
 
         The ranks of a replica group learn of a new quorum at slightly different times. A fast rank may enter
         and leave a quorum before a slow rank learns of it. The slow rank must then skip that quorum.
         """
         self._next: Quorum | None = None
-        """The quorum that this rank has voted to enter."""
+        """The quorum that this rank has offered to switch to at the end of the current step."""
         self.all_leave = False
-        """Whether all members have said in the last commit vote that they leave the job."""
+        """Whether all members announced at the end of the last step that they are leaving the job."""
         self._resumed = False
         self._own_failures = self._failures = 0
         self._failed_with: list[tuple[str, str]] = []
@@ -206,7 +209,7 @@ class Rank:
     def fail(
         self, why: str, *, quorum_id: int = 0, own: bool = False, left_out: bool = False, waited: bool = False
     ) -> bool:
-        """Record that a quorum has failed. Return False if this is not new information.
+        """Record that a quorum has failed. Return True if this is the first failure of the current quorum.
 
         A `quorum_id` of 0 means the current quorum. Pass `own=True` if this rank caused the failure. Pass
         `waited=True` if this rank had been waiting a long time for its peers.
@@ -229,7 +232,7 @@ class Rank:
             self.leaving, self._leaving_since = why, now
 
     def offer(self, quorum: Quorum) -> bool:
-        """Accept a newly formed quorum and return True. Return False if the quorum is already outdated."""
+        """Accept a newly formed quorum if it is not outdated, and return whether it was accepted."""
         if self.quorum is None:
             if 0 < quorum.after <= self._left and not self._is_state_obsolete(quorum):
                 return False  # it was planned to follow a quorum that has since failed
@@ -246,8 +249,8 @@ class Rank:
     def must_meet(self, following: Quorum) -> bool:
         """Return whether the next quorum, `following`, consists only of current members.
 
-        The answer decides what happens if connecting to `following` fails. If it is True, the current quorum
-        ends too. If it is False, training continues, and the new replicas ask to join again.
+        The result decides what happens if connecting to `following` fails. If the result is True, the current
+        quorum ends too. Otherwise training continues, and the new replicas ask to join again.
         """
         inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
         return all(seat[:2] in inside for seat in following.seats)
@@ -340,7 +343,7 @@ class Rank:
         return len(self.quorum.seats) == 1 or now >= self._leaving_since + LEAVE_S
 
     def leave_quorum(self, why: str) -> None:
-        """Leave the current quorum, which has ended."""
+        """Leave the current quorum after it has ended, so that this rank can request a new one."""
         if self.quorum is None:
             return
         if self.phase is not Phase.MEETING:
@@ -376,7 +379,7 @@ class Rank:
         """Return whether a peer is to blame for the last failure, so that it is not counted as a retry.
 
         A peer is to blame if it was slow, hung, died, restarted or could not receive the state (invariant
-        I13). This rank must itself have the newest state.
+        I13). A peer is blamed only if this rank has the newest state.
 
         No peer is blamed if a failure repeats among the same healthy replicas, as with a bug in the script.
         """
@@ -457,8 +460,8 @@ class Rank:
     def _reach(self, step: int) -> None:
         """Record that this rank now holds the state of `step`.
 
-        If the rank has skipped steps, `trains_since` restarts at `step`. Catching up by a single step is not
-        a skip: the rank computed that step and only missed the result of its commit vote.
+        If the rank has skipped steps, `trains_since` restarts at `step`. Advancing by a single step does not
+        count as skipping: the rank computed that step, and only failed to learn that it was committed.
         """
         if self.trains_since is None or step > self._last_step + 1:
             self.trains_since = step
@@ -467,8 +470,9 @@ class Rank:
     def _compare_with_writer(self, made: Plan, writer_since: int) -> None:
         """Record whether this replica has trained for longer than the replica that writes the checkpoints.
 
-        The writer normally reports the end of the job. A writer that joined late may train past the end, so a
-        replica that has trained for longer must report the end too.
+        The replica that writes the checkpoints normally reports the end of the job. If that replica joined
+        late, it may train past the end. A replica that has trained for longer must therefore report the end
+        too.
         """
         assert self.quorum is not None, "the rendezvous has succeeded"
         if self.quorum.seats[0].replica_id in made.healing:
@@ -506,7 +510,7 @@ class Rank:
         return self.loop.place > 0 or self.question > 0
 
     def could_not_serve(self) -> None:
-        """Refuse joining replicas for `SERVES_AGAIN` steps, because sending the state to one has failed.
+        """Block joins for `SERVES_AGAIN` steps, because sending the state to a joiner has failed.
 
         Otherwise each new attempt to join would interrupt training again.
         """
@@ -595,7 +599,7 @@ class Rank:
     def begin(self) -> None:
         """Begin a training step.
 
-        The step does not begin if the peers are at a different optimizer of the training loop. The phase then
+        If the peers are at a different optimizer step of the training loop, no step begins, and the phase
         stays `READY`.
         """
         assert self.phase is Phase.READY, self.phase
@@ -615,10 +619,10 @@ class Rank:
         return self.plan is not None and self.drift.votes(self.version.step, self.plan, finite=finite)
 
     def ballot(self, *, ok: bool, ready: Quorum | None, digest: int = 0, taken: int = 0) -> list[int]:
-        """Encode this rank's commit vote as integers for a MAX all-reduce over the members.
+        """Encode this rank's vote on whether to commit the step, as integers for a MAX all-reduce.
 
         `ready` is the next quorum, if this rank is ready to enter it. `digest` is the hash of the rank's
-        state, if this vote compares states. `taken` identifies the samples of the step.
+        state, if the replicas compare their states in this step. `taken` identifies the samples of the step.
         """
         assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
@@ -651,9 +655,9 @@ class Rank:
         return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ)]
 
     def conclude(self, outcome: Sequence[int]) -> bool:
-        """End the commit vote, and return whether all ranks commit the step.
+        """Return whether the step is committed, so that the caller must apply the optimizer update.
 
-        If the result is true, the caller applies the update.
+        `outcome` is the result of `count`, all-reduced over the ranks of the replica group.
         """
         no, newest, oldest, differ = outcome
         if no:
@@ -669,7 +673,7 @@ class Rank:
         return True
 
     def applied(self) -> None:
-        """Record that the update has been applied."""
+        """Record that the optimizer update of a committed step has been applied."""
         assert self.quorum is not None, "a step was voted on"
         self.version = Version(self.quorum.id, self.version.step + 1)
         self._last_step = self.version.step

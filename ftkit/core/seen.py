@@ -204,10 +204,10 @@ class Seen(View):
         return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
 
     def earlier(self, name: str, incarnation: str) -> str:
-        """Return the id under which the quorum still lists a replica that has since restarted, or "".
+        """Return a restarted replica's previous incarnation if the quorum still lists it, and otherwise "".
 
-        Each start of a replica has its own id, called an incarnation. `incarnation` is the id of the new
-        start. The result is also "" if the replica's etcd key does not show that id.
+        An incarnation is an id that changes with each restart. The argument `incarnation` is the replica's
+        new id. The result is also "" if the replica's etcd key does not show the new id.
         """
         own, seat = self.members.get(name), self._seats.get(name)
         holds = own is not None and own.incarnation == incarnation
@@ -216,8 +216,8 @@ class Seen(View):
     def in_doubt(self, quorum: Quorum) -> list[Seat]:
         """Return the members of `quorum` that may be missing or dead, in rank order.
 
-        The caller checks only these members, which saves time in a large job. The cache tracks candidates
-        only for the current quorum. For any other quorum, all members are returned.
+        The caller checks only these members, and so saves time in a large job. The cache tracks missing
+        members only for the current quorum. For any other quorum, all members are returned.
         """
         if not self.is_current(quorum):
             return list(quorum.seats)

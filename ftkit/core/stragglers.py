@@ -4,7 +4,7 @@ This module also decides whether to drain a straggler, which means asking it to 
 
 A replica's *own time* is the part of a step in which it loads data or computes. A *window* is a run of
 `WINDOW` steps. After each window, every replica adds a summary of its own times to the all-reduce that ends
-the step (the commit vote). All replicas thus see the same numbers, and etcd is not involved.
+the step. All replicas thus see the same numbers, and etcd is not involved.
 
 The module has no clock, I/O or threads.
 """
@@ -22,9 +22,9 @@ import msgspec
 from ftkit.core.model import Seat
 
 WINDOW = 8
-"""The minimum number of steps in a window. Each replica reports its timings once per window."""
+"""The minimum number of steps over which a replica's timings are summarized. Such a run is a window."""
 SLOWER, LEAST_S, LEAST_COST = 0.1, 0.001, 0.02
-"""The three thresholds for a straggler. A replica's delay per step must reach all of them.
+"""The three thresholds that a replica's delay per step must reach for the replica to count as slow.
 
 * `SLOWER`: a fraction of the time that a typical replica spends on loading data and computing.
 * `LEAST_S`: a number of seconds.
@@ -45,11 +45,11 @@ A window is a short run of steps. "Steadily slow" means that nearly all steps of
 _POOLED, _SPREADS, _LENIENCE = (5, 6, 12, 24), 1.8, 1.25
 """The parameters of the test for a slow replica on a noisy host.
 
-On such a host, one window of steps proves nothing. The test therefore averages a replica's delay over the
-last `n` windows, for each `n` in `_POOLED`.
+On a noisy host, a few steps prove nothing. The test therefore averages a replica's delay over the last `n`
+windows (short runs of steps), for each `n` in `_POOLED`.
 
 The mean delay must exceed `_SPREADS * spread / sqrt(n)`, where `spread` measures how much the step times
-vary. That is over four standard errors.
+vary. This threshold is more than four standard errors.
 
 Noise makes all replicas slower, so a delay looks smaller in relative terms. To make up for this, the mean
 delay is multiplied by `_LENIENCE` before it is compared with `SLOWER`.
@@ -57,9 +57,9 @@ delay is multiplied by `_LENIENCE` before it is compared with `SLOWER`.
 _BURSTS = ((5, 40.0), (12, 9.0), (24, 6.3))
 """The parameters of a t-test that finds replicas that are slow in only some of their steps.
 
-This happens, for example, when a data loader with several workers cannot keep up. Each pair holds the number
-of windows to test and the threshold for the t statistic. A replica of normal speed exceeds each threshold
-with a probability of about one in a million.
+For example, a data loader with several workers stalls some steps if it cannot keep up. Each pair holds the
+number of windows (short runs of steps) to test, and the threshold for the t statistic. A replica of normal
+speed exceeds each threshold with a probability of about one in a million.
 """
 
 GAIN = 1.05
@@ -116,7 +116,7 @@ class Summary(NamedTuple):
     high: float
     """The duration of one of the replica's slower steps. Of eight steps, this is the third slowest.
 
-    Two outliers are ignored here, but only one for `low`, because noise tends to make steps slower.
+    `high` ignores two outliers and `low` only one, because noise tends to make steps slower.
     """
     mean: float
     data: float
@@ -126,7 +126,7 @@ class Summary(NamedTuple):
 
     @property
     def middle(self) -> float:
-        """The duration of a usual step."""
+        """The replica's typical time per step for loading data and computing, ignoring outliers."""
         return (self.low + self.high) / 2
 
 
@@ -159,23 +159,23 @@ class Window(NamedTuple):
         return 0.0 if own is None else _above_others(own.mean, self.means)
 
     def usual_delay_s(self, member: Member) -> float:
-        """Return by how many seconds a usual step of `member` was slower than that of the other replicas.
+        """Return by how many seconds a typical step of `member` was slower than those of its peers.
 
-        Unlike `delay_s`, this compares `Summary.middle`, so a single long step has no effect.
+        Unlike `delay_s`, this method ignores outliers, so a single long step has no effect.
         """
         own = self.summaries.get(member)
         return 0.0 if own is None else _above_others(own.middle, self.middles)
 
     def is_suspect(self, member: Member) -> bool:
-        """Return whether `member` was delayed by at least half the threshold for a straggler."""
+        """Return whether `member` may be a straggler: its delay is at least half of what counts as slow."""
         delay_s = max(self.delay_s(member), self.usual_delay_s(member))
         return self.is_delay(2 * delay_s) or self.is_steadily_slow(member)
 
     def is_steadily_slow(self, member: Member) -> bool:
         """Return whether even the fast steps of `member` took longer than a typical replica's slow ones.
 
-        Comparing fast with slow steps requires no assumption about the noise. A replica of normal speed
-        passes this test by chance in 2 to 4 % of the windows, however much the step times vary.
+        This test needs no assumption about the distribution of step times. It wrongly flags a replica of
+        normal speed in 2 to 4 % of the windows, however much the step times vary.
         """
         low = self.summaries.get(member, self.typical).low
         return low > self.typical.high and self.is_delay(low - self.typical.low)
@@ -218,9 +218,10 @@ class OwnTimes:
         self._step_s += step_s
 
     def words(self, rank: int, size: int, *, share: float, veto: bool) -> list[int]:
-        """Encode the summary of the replica with `rank` as integers for a MAX all-reduce.
+        """Encode this replica's recent step timings as integers for a MAX all-reduce.
 
-        `size` is the number of replicas. Pass the result of the all-reduce to `read_window`.
+        `rank` is this replica's rank, and `size` is the number of replicas. Pass the result of the all-reduce
+        to `read_window`.
         """
         width, own = len(Summary._fields), sorted(self._own)
         words, num = [0] * (_HEAD + width * min(size, SLOTS)), len(own)
@@ -240,7 +241,10 @@ class OwnTimes:
 
 
 def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
-    """Decode the all-reduced result of `OwnTimes.words`. Return None if a replica had too few steps."""
+    """Decode the step timings of all replicas from the all-reduced result of `OwnTimes.words`.
+
+    The result is None if a replica has measured too few steps.
+    """
     width = len(Summary._fields)
     if reduced[2]:
         return None

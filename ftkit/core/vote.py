@@ -17,23 +17,23 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     next: int
     """The id of the quorum in which the next step runs.
 
-    The replicas switch to a new quorum only if all of them voted for the same one. Otherwise this is the id
-    of the current quorum.
+    The replicas switch to a new quorum only if all of them are ready to enter it. Otherwise this is the id of
+    the current quorum.
     """
     why: str = ""
     """The reason why the step is not committed."""
     differ: bool = False
-    """Whether the vote failed because the replicas' state hashes differ.
+    """Whether the step was discarded because the replicas' state hashes differ.
 
     The replicas are at the same step, so their training states should have been identical.
     """
 
 
 def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, taken: int = 0) -> list[int]:
-    """Encode one member's commit vote as integers, to be combined over all members by a MAX all-reduce.
+    """Encode one replica's vote on whether to commit a step, as integers for a MAX all-reduce.
 
-    Values are sent twice, once negated. A single MAX all-reduce then yields both their maximum and their
-    minimum, which differ if the members disagree.
+    Each value is sent twice, once negated. A single MAX all-reduce then yields both the maximum and the
+    minimum of the value. If these two differ, the members disagree.
 
     `next` is the id of the quorum that this member is ready to enter, or else the current quorum's id.
     `taken` identifies the samples of the step. `digest` is a hash of the state before the step. It is given

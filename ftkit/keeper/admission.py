@@ -57,7 +57,7 @@ def own_config(
     fingerprint: str,
     layout: tuple[str, ...],
 ) -> JobConfig:
-    """Return the config that this group would write as the first member.
+    """Build the job config that this replica group stores in etcd if it is the job's first member.
 
     A `group_world_size` of 0 allows groups with different numbers of ranks.
     """
@@ -134,12 +134,12 @@ def first_difference(ours: tuple[str, ...], theirs: tuple[str, ...], where: str 
 class Admission:
     """The procedure that admits one replica group to its job.
 
-    `takeover` is set if the group is already a member and only its keeper process is new. The value is the
-    group's incarnation, which identifies one start of the group.
+    Pass `takeover` if the group is already a member and only its keeper process is new. Its value is the id
+    of the group's current start (the incarnation).
 
-    A script may run several trainings in sequence. `training` is the index of the current training. The group
-    waits for members that are still in an earlier training. If the script cannot skip a training, `training`
-    is None. The group then trains with whichever members are present.
+    A script may run several trainings in sequence. `training` is the index of the current one, and the group
+    waits for members that are still in an earlier training. Pass None if the script cannot skip a training.
+    The group then trains with whichever members are present.
     """
 
     def __init__(
@@ -163,15 +163,15 @@ class Admission:
         self.is_member = False
         """Whether this group has already registered itself in etcd as a member of the job.
 
-        Only a new group is refused for a config that differs from the job's.
+        A registered group is not refused even if its settings differ from the job's config in etcd.
         """
 
     def admit(self) -> Admitted | str:
         """Check this group against the job's config in etcd, and write that config if it is missing.
 
-        Return `Admitted`, or a string with the reason why the group must wait. If etcd has lost its data, a
-        running group writes the config back. If another group has written a config first, this group adopts
-        that group's secret (invariant I8).
+        The result is `Admitted`, or a string with the reason why the group must wait. If etcd has lost its
+        data, a running group writes the config back. If another group has written a config first, this group
+        adopts the job secret from that config (invariant I8).
 
         Raises:
             JobMismatch: live members have agreed on a different config.

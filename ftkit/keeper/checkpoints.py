@@ -50,9 +50,8 @@ class CheckpointStatus:
     def look(self) -> None:
         """Remember whether etcd has ever marked the job as finished.
 
-        A job that starts at step 0 after it has finished has lost nothing, so it must not get the warning
-        about lost state. The mark must be remembered, because etcd's copy is deleted when training starts
-        again.
+        A finished job that starts again at step 0 has lost nothing, so the keeper must not warn about lost
+        state. etcd deletes the `finished` key when training starts again, so the keeper has to remember it.
         """
         self._has_finished = self._has_finished or self._view.finished is not None
 

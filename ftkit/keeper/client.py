@@ -90,7 +90,7 @@ class KeeperClient:
         self._address: KeeperAddress | None = None
         """The keeper's address. The port is 0 until the first keeper has reported it."""
         self._progress: int | None = None
-        """The file descriptor of the memory that the ranks share with their keeper (rank 0 only)."""
+        """The file descriptor of the shared memory in which the ranks record their progress (rank 0 only)."""
         self._process: subprocess.Popen[bytes] | None = None
         self._starts: list[float] = []
         self._lock = threading.Lock()

@@ -111,12 +111,12 @@ class CoreDriver:
         self.writer.start()
 
     def join(self, ready: ev.Ready, admission: Admission) -> None:
-        """Request admission to the job, and become a member once it is granted."""
+        """Check that this replica group may join the job, and then register it in etcd as a member."""
         self._ready, self._admission = ready, admission
         self.writer.submit(admission)
 
     def announce(self, record: Record) -> None:
-        """Replace this group's record, because its addresses have changed."""
+        """Update this replica group's entry in etcd after its network addresses have changed."""
         assert self._ready is not None, "the group has asked to join"
         self._ready = msgspec.structs.replace(self._ready, record=record)
         if self._admitted is not None:
@@ -193,7 +193,7 @@ class CoreDriver:
         return self._core.complaint()
 
     def who_remains(self, question: WhoRemains) -> Remaining | None:
-        """Tell a rank which members of its quorum are still in the job.
+        """Answer a rank's question about which members of its quorum are still in the job.
 
         Return None if the cached etcd keys are too old to answer the question.
         """
@@ -233,7 +233,8 @@ class CoreDriver:
     def look(self) -> None:
         """Check whether the cached etcd keys may be out of date. Call this method twice a second.
 
-        If the group has not been allowed to join the job yet, also ask again.
+        If the replica group has not been admitted to the job yet, this method also repeats the request to
+        join.
         """
         self._check_staleness()
         self._rewrite_outdated_record()
@@ -243,7 +244,7 @@ class CoreDriver:
     def etcd_age(self) -> float | None:
         """Return how many seconds ago the cached etcd keys were last known to be up to date.
 
-        Return None if the cache has never been up to date.
+        The result is None if the cache has never been up to date.
 
         The cache is up to date when etcd answers and the state machine has seen all changes. A successful
         lease renewal proves only that etcd answers. For example, the other groups may have formed a quorum

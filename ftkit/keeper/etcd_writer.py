@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 PROOF_TTL_S = 3600
 _RETRIES = 10
 _TWICE_BYTES = 100_000
-"""The largest quorum record, in bytes, that is written twice in one etcd request.
+"""The size limit, in bytes, up to which both copies of a quorum are written in one etcd request.
 
 Each quorum is stored once as the current quorum and once in the job's history. An etcd request is limited to
 1.5 MB, so the second copy of a large record gets a separate request.
@@ -113,9 +113,9 @@ class EtcdWriter:
     def note(self, event: ev.Event) -> None:
         """Remember the latest value of the `abort` key, if `event` carries it. Ignore other events.
 
-        When this group dies, its keeper writes that key to stop the step that the other groups are in. The
-        write needs the key's current revision. Remembering the revision saves one read from etcd at that
-        moment.
+        If this replica group dies, its keeper writes the `abort` key to stop the other groups' current step.
+        That write needs the key's revision. Remembering the revision saves a read from etcd, so the peers
+        recover sooner.
         """
         if isinstance(event, ev.Changed | ev.Listed) and event.section == "abort":
             found = event.found if isinstance(event, ev.Listed) else (event,)
@@ -188,7 +188,8 @@ class EtcdWriter:
     def _hold(self, effect: ev.Hold) -> bool:
         """Write or delete this group's two keys in etcd.
 
-        The member key says that the group is alive. The ticket key asks for a place in the next quorum.
+        The member key says that the group is alive. The ticket key is the group's request to join the next
+        quorum.
 
         The write succeeds only if neither key has changed since this keeper's last write. A suspended etcd
         server may execute an old request late. The condition stops that request from undoing a newer write.
@@ -331,8 +332,8 @@ class EtcdWriter:
     def _before(self, abort: Abort) -> Unchanged | None:
         """Prepare to write the `abort` key, which tells all groups that a quorum has failed.
 
-        Return a transaction condition that fails if someone else writes the key first. Return None if no
-        write is needed, because the key already names this quorum or a later one.
+        The result is a transaction condition that fails if another keeper writes the key first. The result is
+        None if no write is needed, because the key already names this quorum or a later one.
         """
         # Use the cached value only once. If it is stale, the retry reads the key.
         seen, self._abort_seen = self._abort_seen, None
@@ -356,7 +357,7 @@ class EtcdWriter:
     # -- the job's keys ----------------------------------------------------------------------------
 
     def _put_abort(self, abort: Abort) -> bool:
-        """Write the `abort` key, unless it already refers to this or a later quorum."""
+        """Announce a quorum's failure in etcd, unless etcd already announces the same or a later one."""
         as_it_is = self._before(abort)
         put = Put(self._keys.abort, encode(abort))
         return as_it_is is None or self._etcd.txn([as_it_is], [put]).succeeded

@@ -28,7 +28,7 @@ _LAST_WRITE_S = 1.0
 
 
 class GoodputKey:
-    """Reads and writes the key that holds the job's `Totals`."""
+    """Reads and writes the etcd key that holds the job's productive and lost time."""
 
     def __init__(self, etcd: Etcd, keys: JobKeys) -> None:
         self._etcd, self._key = etcd, keys.spent
@@ -64,7 +64,7 @@ class GoodputKey:
             self._submitted, self._writer = totals, _start(lambda: self._put(totals))
 
     def close(self, last: Totals | None) -> None:
-        """Stop reading, and store `last` if it is given."""
+        """Stop reading from etcd. If `last` is given, write it to etcd as the job's final counters."""
         self._is_closed = True
         if last is not None:
             if self._writer is not None:

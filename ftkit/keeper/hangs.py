@@ -69,7 +69,7 @@ class HangMonitor:
         return self._detector.observe(activity, confirmed, passed_s)
 
     def describe(self) -> str:
-        """Return a message that names the step, the section and the duration of the hang."""
+        """Return a message that says how long the group has hung, and at which step and `Manager.section`."""
         step = min((p.version.step for p in self._ranks.values()), default=0)
         section = next(
             (f" in section {p.section_name!r}" for p in self._ranks.values() if p.section_name), ""

@@ -1,9 +1,11 @@
 """Agree with the other replica groups on the replica count to assume for epoch lengths and schedules.
 
-Groups may be configured differently: `ftkit launch` knows only the groups of its own host, and a group that
-is added by hand may have no value at all. A framework needs the count before its replica can join the job, so
-the agreement cannot be part of joining. Each group that uses the count stores it in etcd under
-`sizes/<replica_id>` with its lease, and a group that asks later adopts the oldest stored value.
+Replica groups may be configured with different counts. `ftkit launch` knows only the groups of its own host,
+and a group that is added by hand may have no count at all.
+
+A training framework needs the count before its replica can join the job, so the groups agree on it
+separately. Each group stores its count in etcd under `sizes/<replica_id>`, attached to its lease. A group
+that starts later adopts the oldest stored count.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class JobSize:
         self._lock = threading.Lock()
         self._agreed = 0
         self._stored_with = 0
-        """The id of the etcd lease under which this group stores its number.
+        """The id of the etcd lease under which this group has stored the planned number of replicas.
 
         etcd deletes the key when that lease expires. If the keeper has a different lease now, the key must be
         written again.

@@ -60,7 +60,7 @@ HEARTBEAT_S = 0.5
 _EXIT_STATUS_S = 0.15
 """The seconds to wait before a rank with a closed connection is reported as dead.
 
-In this time, `liveness.py` can find the process's exit status. That status is a more useful reason than
+During the wait, `liveness.py` can find the process's exit status. That status explains the death better than
 "connection lost".
 """
 _DRAIN_S = 2.0
@@ -87,7 +87,7 @@ class Keeper:
     """
 
     def __init__(self, request: msg.StartRequest, etcd: Etcd) -> None:
-        """Start listening for the ranks. All other activity starts in `run`."""
+        """Open the port to which the group's ranks connect. All other activity starts in `run`."""
         settings = self._settings = request.settings
         self._name = settings.replica_id
         self._incarnation = request.incarnation
@@ -103,7 +103,7 @@ class Keeper:
         """The ranks whose processes are suspended, for example by SIGSTOP or a debugger."""
         self._admitted: Admitted | None = None
         self._is_member = False
-        """Whether the member key has been written and the ranks have been sent `Welcome`."""
+        """Whether the group is registered in etcd, and its ranks have been told so (`Welcome`)."""
         self._is_ending = False
         """Whether the group has stopped training, because it died, left the job or was refused.
 
@@ -198,7 +198,7 @@ class Keeper:
         self._close()
 
     def position(self) -> tuple[int | None, int | None]:
-        """Return the quorum id and number of the group's last step, for logs. Any thread may call this."""
+        """Return `(quorum id, step)` of the group's last step, for logs. Any thread may call this."""
         progress = self._read_progress(0)
         return (None, None) if progress is None else progress.version
 
@@ -529,7 +529,7 @@ class Keeper:
                 self._core.feed_now(ev.Frozen(is_stopped))
 
     def _on_progress(self, ranks: dict[int, RankProgress], passed_s: float) -> None:
-        """Act on the latest check for a hang.
+        """Check the ranks' progress for a hang, and exclude, readmit or kill the replica group.
 
         If this group hangs while other groups wait for it, the others continue without it. The group joins
         again if it resumes within `hang_grace`. Otherwise its processes are killed.

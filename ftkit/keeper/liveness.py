@@ -1,9 +1,9 @@
 """Detect when a rank's process on this machine exits, is suspended (SIGSTOP, a debugger) or hangs.
 
-An exit is detected first through a mutex that the process holds (`robust_mutex.py`). The kernel releases the
-mutex before it frees the process's memory, and the thread flags then confirm that the process is exiting.
-Without the mutex, the pidfd reports the exit some milliseconds later. Both methods work even if forked
-children keep the rank's connection open. Suspensions and hangs are checked ten times a second.
+Each rank holds a mutex in shared memory (`robust_mutex.py`). The kernel releases the mutex early in the
+process's exit, so the mutex gives the first sign of it. The thread flags in /proc then confirm the exit.
+Without the mutex, the process's pidfd reports the exit some milliseconds later. Both methods work even if
+forked children keep the rank's connection open. Suspensions and hangs are checked ten times a second.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class _Process:
 class LivenessMonitor:
     """A monitor for the processes registered with `add`. All callbacks run on the event loop's thread.
 
-    `on_end` receives a rank whose process has exited or hangs, with a description. `on_stop` receives a rank
-    whose process has been suspended for `freeze_grace` seconds or has resumed.
+    `on_end` is called when a rank's process exits or hangs. `on_stop` is called when a rank's process has
+    been suspended for `freeze_grace` seconds, and again when it resumes.
 
     `read` returns a rank's recorded progress. `mutex` returns the mutex that a rank holds while it is alive.
     Each of these two functions returns None if its result is unavailable.
@@ -126,7 +126,7 @@ class LivenessMonitor:
                 send_signal(process.descriptor, signal.SIGKILL)
 
     def print_stacks(self) -> None:
-        """Start logging the stacks of all ranks. `kill` waits for them."""
+        """Start logging the stack traces of all ranks. `kill` waits briefly for the logging to finish."""
         self._logging = self._log_stacks()
 
     def _wait_released(self, rank: int, process: _Process, mutex: RobustMutex) -> None:

@@ -79,8 +79,8 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     trains_locally: bool = False
     """Whether the group uses LocalSGD or DiLoCo.
 
-    The replicas then synchronize only after several optimizer steps. The manager counts each synchronization
-    as one step.
+    The replicas then synchronize only after several optimizer steps. `Manager` counts each synchronization as
+    one step.
     """
     running: Quorum | None = None
     """The quorum that the rank is in or is about to enter.
@@ -89,7 +89,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     """
     run: Run = Run()
     may_be_left_out: bool = False
-    """Whether the script can skip the current training.
+    """Whether the script can skip its current training if the other replicas have already finished it.
 
     A script may run several trainings one after another. A restarted group may find that the others have
     moved on to a later one.
@@ -123,7 +123,7 @@ class Size(msgspec.Struct, frozen=True, tag="size"):
 
 
 class Timings(msgspec.Struct, frozen=True, tag="timings"):
-    """Rank 0's report on its step times since it started. It is sent a few times per second at most."""
+    """Rank 0's report of its cumulative step times. It is sent at most a few times per second."""
 
     committed: int
     """The number of committed steps, or of rounds with local training."""
@@ -155,7 +155,7 @@ class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
     job_token: str
     """The secret shared by the job's members, which authenticates state transfers."""
     progress_file: str = ""
-    """The path of the shared progress memory, or "" if the rank is on another host."""
+    """The path of the shared memory in which the rank records its progress, or "" on another host."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag="heartbeat"):
@@ -220,7 +220,7 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
     failed_step: int | None = None
     """The step whose checkpoint has failed with `error`."""
     publishes: bool = False
-    """Whether this group stores `step` and `time` in etcd for the whole job."""
+    """Whether this group's keeper must record the checkpoint in etcd, on behalf of the whole job."""
 
 
 class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):
@@ -233,7 +233,8 @@ class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):
 class Source(msgspec.Struct, frozen=True):
     """A running replica from which a new rank can download tensors.
 
-    `address` is the address of the running replica's rank with the same index as the new rank.
+    `address` belongs to the matching rank of that replica. For example, a new rank 2 gets the address of the
+    source's rank 2.
     """
 
     replica_id: str

@@ -79,7 +79,7 @@ class Saved(msgspec.Struct, frozen=True, tag="saved"):
 
 
 class EtcdAnswers(msgspec.Struct, frozen=True, tag="etcd"):
-    """The result of probing etcd. `trouble` holds the error, or is empty if etcd is usable."""
+    """The result of a check that etcd responds. `trouble` holds the error, or "" if etcd is usable."""
 
     trouble: str = ""
 
@@ -98,7 +98,7 @@ class Herald:
         self._pipe = pipe
         self._group = group
         self.unit = "step"
-        """The word that is shown for one step of the manager."""
+        """The word that the launcher shows for a step: `step`, or `round` with LocalSGD or DiLoCo."""
 
     def waits(self, why: str) -> None:
         """Report what the group is waiting for."""

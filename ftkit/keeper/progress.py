@@ -60,7 +60,7 @@ class RankProgress(msgspec.Struct):
     inner_steps: int = 0
     """The number of optimizer steps that the rank has made with LocalSGD or DiLoCo.
 
-    These steps are counted separately, because the manager counts only the synchronizations between replicas.
+    These steps are counted separately, because `Manager` counts only the synchronizations between replicas.
     """
     bytes_healed: int = 0
     committed: int = 0
@@ -96,7 +96,10 @@ class RankProgress(msgspec.Struct):
 
 
 def make_progress_memory(num_ranks: int) -> int:
-    """Create the shared memory and return its descriptor. Keep it open so that `progress_path` works."""
+    """Create the shared memory in which the ranks record their progress, and return its file descriptor.
+
+    Keep the descriptor open, because the path from `progress_path` refers to it.
+    """
     descriptor = make_memory("ftkit-progress")
     # Reserve the space now. Otherwise a rank would die from SIGBUS if it wrote when none was left.
     os.posix_fallocate(descriptor, 0, num_ranks * _SLOT)
@@ -110,12 +113,12 @@ def make_progress_memory(num_ranks: int) -> int:
 
 
 def progress_path(descriptor: int) -> str:
-    """Return the path at which other processes on this machine can open the memory."""
+    """Return the path at which other local processes can open the shared memory behind `descriptor`."""
     return f"/proc/{os.getpid()}/fd/{descriptor}"
 
 
 class _Slots:
-    """A mapping of the shared progress memory."""
+    """A memory map of the shared memory in which the ranks record their progress."""
 
     def __init__(self, path: str) -> None:
         try:
@@ -134,7 +137,7 @@ class _Slots:
         return RobustMutex(mmap.mmap(self._descriptor, 0), rank * _SLOT + _MUTEX_AT)
 
     def close(self) -> None:
-        """Unmap the memory and close its descriptor."""
+        """Unmap the shared memory and close its file descriptor."""
         self.memory.close()
         os.close(self._descriptor)
 

@@ -31,8 +31,8 @@ def listen_for_ranks(
     """Start the server to which the group's ranks connect.
 
     The server's thread calls `heard` with each message from a rank. When a connection closes, the thread
-    calls `left` with the reason. A connection that identifies itself in the handshake is for stacks, and the
-    thread hands it to `for_stacks`.
+    calls `left` with the reason. Each rank also opens a second connection for stack traces, and marks it with
+    a greeting in the handshake. The thread passes that connection to `for_stacks`.
     """
     deadline = time.monotonic() + (_PORT_S if port else 0.0)
 

@@ -39,9 +39,10 @@ The delay gives the firewall rules of a new pod time to take effect. If the grou
 resolve, the delay is at least the `timeout` setting. The reason is that DNS caches remember failed lookups.
 """
 MOST_LOST_S = 600.0
-"""The maximum number of seconds of training that may be thrown away because of a wrong address.
+"""The most seconds of training that an unreachable replica group may lose by exiting.
 
-An unreachable replica group that has trained for longer keeps running. Exiting would lose its training state.
+A group that has trained for longer keeps running despite its wrong address, so that its training state is not
+lost.
 """
 
 
@@ -79,7 +80,7 @@ class Reachability:
         """Whether this new group must still wait before it asks to join the training. See `amend`."""
         self._was_reached = not is_new
         self._is_due = is_new
-        """Whether a check is needed. It stays needed while there is no other group to check with."""
+        """Whether a reachability check is needed. It stays True while there is no peer to check with."""
         self._is_running = False
         self._next_at = 0.0
         """The earliest time for the next check. It is 0 until the current address has been checked."""
@@ -98,7 +99,7 @@ class Reachability:
         self._trains_since: float | None = None
         self._offered: Mapping[str, Record] = {}
         self._fruitless = 0
-        """How often the ranks have been given a new set of peers since they last committed a step.
+        """The number of quorums that the ranks have been offered since they last committed a step.
 
         Repeated attempts without progress suggest a network problem, so the third attempt triggers a check.
         """
@@ -135,11 +136,11 @@ class Reachability:
     def amend(self, want: ev.Want) -> ev.Want | None:
         """Add the unreachable peers to this group's request for a quorum, and return the request.
 
-        A quorum is a set of replicas that train together. The added peers will not share a quorum with this
-        group.
+        The next quorum will not contain both this group and one of those peers.
 
-        Return None if a new group must not send its first request yet. The group waits until its first check
-        has finished. It also waits while it is unreachable, or while too few of its peers are reachable.
+        The result is None if a new group must not send its first request yet. The group waits until its first
+        reachability check has finished. It also waits while it is unreachable, or while too few of its peers
+        are reachable.
         """
         members = self._view.members
 

@@ -65,7 +65,7 @@ class ReplicaGroup:
     def cut(self) -> str:
         """Return a hash of how the model is sharded over this group's ranks.
 
-        Return "" if all replica groups must shard the model in the same way.
+        The result is "" if all replica groups must shard the model in the same way.
         """
         parts = [self.hellos[rank].cut for rank in range(self.size)]
         return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32] if all(parts) else ""
@@ -118,8 +118,8 @@ class ReplicaGroup:
     def _merged_entered(self) -> ev.Entered | None:
         """Return an event that names the quorum that all ranks have entered.
 
-        Return None if the ranks are not all in the same quorum. Once every rank has committed a step in that
-        quorum, the event also holds the last step that all ranks have committed.
+        The result is None if the ranks are not all in the same quorum. Once every rank has committed a step
+        in that quorum, the event also holds the last step that all ranks have committed.
         """
         said = list(self._entered.values())
         if len(said) < self.size or len({e.quorum_id for e in said}) > 1:

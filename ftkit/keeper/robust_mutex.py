@@ -2,10 +2,11 @@
 
 This is a robust, process-shared POSIX mutex. When a process is killed, the kernel releases its robust mutexes
 first. It then frees the memory, and only afterwards closes the sockets and makes the pidfd readable. For a
-small trainer, the mutex was measured at 0.1 ms and the pidfd at 15 to 35 ms, and the gap grows with the
-memory size.
+small trainer, the mutex reported the kill after 0.1 ms, and the pidfd after 15 to 35 ms. The gap grows with
+the memory size.
 
-A released mutex is only a hint, because it belongs to one thread and that thread may exit on its own.
+A released mutex does not prove that the process has exited. The mutex belongs to one thread, and that thread
+may exit on its own.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class RobustMutex:
         _check(_C.pthread_mutex_init(self._here, attributes))
 
     def hold(self) -> None:
-        """Lock the mutex and keep it, and its mapping, until this process exits."""
+        """Lock the mutex until this process exits, and keep its shared memory mapped for as long."""
         self._lock(1.0)
         _KEPT.append(self._memory)
 
@@ -68,7 +69,10 @@ class RobustMutex:
         return has_ended
 
     def _lock(self, timeout: float) -> bool:
-        """Lock the mutex and return True if its last holder died. Raise TimeoutError if it is still held."""
+        """Lock the mutex, and return whether its last holder died while holding it.
+
+        Raise TimeoutError if the mutex is still held after `timeout` seconds.
+        """
         until = time.time() + timeout  # pthread_mutex_timedlock() uses CLOCK_REALTIME.
         when = _Time(int(until), int(until % 1 * 1_000_000_000))
         code = _C.pthread_mutex_timedlock(self._here, ctypes.byref(when))

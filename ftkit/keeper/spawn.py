@@ -17,7 +17,8 @@ from ftkit.config import child_environment
 _UNREAD = ("MASTER_PORT", "TORCH", "NCCL_", "CUDA_")
 """The prefixes of environment variables that the keeper does not read.
 
-They often change while a rank starts. Such a change is no reason to replace a keeper that is already waiting.
+These variables often change while a rank starts. A keeper that was started ahead of time stays usable after
+such a change.
 """
 _waiting: list[tuple[subprocess.Popen[bytes], dict[str, str]]] = []
 """The keeper that was created ahead of time, if there is one, and the environment that it has inherited."""

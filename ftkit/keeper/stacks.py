@@ -35,9 +35,9 @@ from ftkit.keeper.processes import handles_signal, pid_space, process_state
 from transport.net import Connection, cut
 
 PATIENCE_S = 1.0
-"""How many seconds to wait for a rank's answer.
+"""How many seconds to wait for a rank to send its stack traces.
 
-A rank that stays silent is sent a signal, and then gets the same time again.
+A rank that stays silent is sent a signal, and then has this many seconds again to answer.
 """
 _QUIET_S = 0.3
 """After this many seconds without new data, a partly received answer counts as complete.
@@ -163,7 +163,7 @@ class StackResponder:
 
 
 class _Answer:
-    """One rank's answer to a request, while it is being received."""
+    """One rank's answer to a request for its stack traces, while the answer is being received."""
 
     def __init__(self, sock: socket.socket, rank: _Greeting) -> None:
         self.sock, self._rank = sock, rank
@@ -172,7 +172,7 @@ class _Answer:
         self._note = ""
 
     def ask(self) -> None:
-        """Send the request, after discarding any late answer to an earlier request."""
+        """Ask the rank for its stack traces, after discarding any late answer to an earlier request."""
         try:
             with contextlib.suppress(BlockingIOError):
                 while self.sock.recv(1 << 16):

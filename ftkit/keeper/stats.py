@@ -21,9 +21,9 @@ FOLLOW_UP_S = 2.0
 The metrics are first published at the change itself. Only the second publication can show the new step rate.
 """
 SHARED_WRITES = 4
-"""How many times per `stats_interval` the replica groups may publish metrics, in total.
+"""The total number of metrics writes per `stats_interval` that the replica groups share.
 
-The publications of the quorum's first member are not counted.
+The quorum's first member is exempt from this limit.
 """
 ROUTINE_BURST = 8
 """How many minor changes in a row are published immediately, before a rate limit applies.
@@ -138,8 +138,8 @@ def describe_behind(ranks: Sequence[RankProgress | None], stopped: Set[int], now
 def _place(progress: RankProgress) -> tuple[int, bool]:
     """Return a value for comparing how far the ranks have come.
 
-    A rank at a higher step is further. Within a step, a rank is further if it has reached the final vote on
-    whether to commit the step.
+    A rank at a higher step is further ahead. Within a step, a rank is further ahead if it has reached the
+    all-reduce that ends the step.
     """
     return progress.version.step, progress.phase is StepPhase.VOTING
 
@@ -194,12 +194,12 @@ class StatsSchedule:
     def due(
         self, progress: RankProgress, news: object, routine: object, now: float
     ) -> tuple[RankProgress, float] | None:
-        """Return None if it is too early to publish the metrics.
+        """Decide whether to publish the metrics now, and return None if it is too early.
 
-        Otherwise return two values: rank 0's progress at the previous publication, and the seconds since
-        then.
+        If the metrics are due, the result holds rank 0's progress at the previous publication, and the
+        seconds since then.
 
-        These things make the metrics due at once:
+        Each of these conditions makes the metrics due at once:
 
         * `news` differs from its value at the previous publication. It must change only with a fault or a
           membership change.
