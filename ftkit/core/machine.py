@@ -563,7 +563,7 @@ class Member:
         quorum, limit = self.seen.quorum, self.policy.max_replicas
         if quorum is not None and 0 < limit <= len(quorum.seats) and not self.seen.seat(self.replica_id):
             return f"waiting as a spare, because the quorum already has max_replicas={limit} members"
-        return "waiting for the next quorum" + (f", which {order[0]} forms" if order else "")
+        return "waiting for the next quorum" + (f" to be formed by {order[0]}" if order else "")
 
     def _explain(self, reason: str) -> None:
         """Report to the ranks why no quorum has formed yet, if they are waiting for one."""

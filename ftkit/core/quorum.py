@@ -296,7 +296,8 @@ def _wait_to_replace(
     why = f"{names} of {quorum} disappeared without proof of death"
     if begun is not None:
         why = f"only {names} had the state of {quorum}"
-    return Wait(reason=f"{why}; taking over when {policy.takeover_after:g} s have passed", until=until)
+    then = f"the other replicas wait up to {policy.takeover_after:g} s (takeover_after) before they continue"
+    return Wait(reason=f"{why}; {then}", until=until)
 
 
 def _missing_since(view: View, seat: Seat, begun: float | None, now: float) -> float:

@@ -371,7 +371,7 @@ class Rank:
         self._own_failures += int(self.error_is_own)
         self._failures = 0 if self._is_fault_of_peer() else self._failures + 1
         if self._own_failures > self._max_retries:
-            self.gave_up = f"this member itself failed {self._own_failures} times in a row: {self.failed}"
+            self.gave_up = f"this replica caused {self._own_failures} failures in a row: {self.failed}"
         elif self._failures > OTHERS * self._max_retries:
             self.gave_up = f"a step failed {self._failures} times in a row: {self.failed}"
 

@@ -110,7 +110,7 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
 
 
 def _text(name: str, value: float) -> str:
-    return "free" if name == "group_world_size" and not value else f"{value:g}"
+    return "unrestricted" if name == "group_world_size" and not value else f"{value:g}"
 
 
 def first_difference(ours: tuple[str, ...], theirs: tuple[str, ...], where: str = "the job") -> str | None:

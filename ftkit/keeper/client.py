@@ -127,7 +127,11 @@ class KeeperClient:
         try:
             self._progress = make_progress_memory(self._settings.group_world_size)
         except (OSError, AttributeError) as error:
-            logger.warning("could not create shared memory for the keeper: %s", error)
+            logger.warning(
+                "could not create shared memory for progress reports, so this replica has no metrics and no "
+                "hang detection: %s",
+                error,
+            )
         self._spawn(self._address, takeover=False)
 
     def address(self) -> KeeperAddress:
@@ -331,7 +335,7 @@ class KeeperClient:
                 ),
             )
         except (OSError, AttributeError) as error:  # Only Linux has the signal.
-            logger.info("the keeper will not be able to report the stacks of this rank: %s", error)
+            logger.info("the keeper will not be able to report the stack traces of this rank: %s", error)
 
     # -- the keeper's process ----------------------------------------------------------------------
 
@@ -341,7 +345,8 @@ class KeeperClient:
         self._starts = [t for t in self._starts if now - t < _STARTS_WITHIN_S]
         if len(self._starts) >= _MOST_STARTS:
             raise KeeperError(
-                f"the keeper has exited {len(self._starts)} times within {_STARTS_WITHIN_S:.0f} s"
+                f"the keeper has exited {len(self._starts)} times within {_STARTS_WITHIN_S:.0f} s and is not "
+                "restarted again; see its output above for the cause"
             )
         self._starts.append(now)
         request = msg.StartRequest(

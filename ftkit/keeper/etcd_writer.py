@@ -262,7 +262,9 @@ class EtcdWriter:
         """
         record = decode("members", holder.key, holder.value) or Record(replica_id="", incarnation="")
         name, who = self._replica_id, f"{record.host or 'an unknown host'}, pid {record.pid}"
-        self._post(ev.Waiting(f"waiting for the lease of an earlier {name} ({who}) to expire"))
+        self._post(
+            ev.Waiting(f"waiting for the etcd lease of an earlier process of {name} ({who}) to expire")
+        )
         last, deadline, renewals = float("inf"), float("inf"), 0
         while not self._closed:
             now = self._etcd.get(holder.key)
@@ -287,7 +289,7 @@ class EtcdWriter:
             try:
                 self._etcd.put(self._keys.stats_of(self._replica_id), encode(stats), self._lease.id)
             except EtcdError as error:
-                logger.debug("the stats were not published: %s", error)
+                logger.debug("could not write this replica's metrics to etcd: %s", error)
 
     # -- the end -----------------------------------------------------------------------------------
 

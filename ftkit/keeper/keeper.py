@@ -136,7 +136,7 @@ class Keeper:
             # The process that owned the shared memory has exited.
             has_ended = not Path(self._progress_file).parent.exists()
             level = logging.INFO if has_ended else logging.WARNING
-            logger.log(level, "metrics and progress_timeout are disabled: %s", error)
+            logger.log(level, "this replica's metrics and progress_timeout are disabled: %s", error)
         self._core = CoreDriver(
             self._loop,
             etcd,
@@ -609,7 +609,8 @@ class Keeper:
 
     def _give_up(self) -> None:
         logger.error(
-            "%s: could not report the group's exit to etcd within `takeover_after` seconds; giving up",
+            "%s: could not report the group's exit to etcd within `takeover_after` seconds, so the keeper "
+            "exits. The other replicas will notice the exit when the group's lease has expired",
             self._name,
         )
         self._loop.stop()

@@ -99,7 +99,12 @@ class LivenessMonitor:
         try:
             descriptor = open_pidfd(pid)
         except OSError as error:
-            logger.info("the process of rank %d (pid %d) cannot be watched: %s", rank, pid, error)
+            logger.info(
+                "cannot monitor rank %d (pid %d), so only a closed connection will reveal its exit: %s",
+                rank,
+                pid,
+                error,
+            )
             return False
         if not self._processes:
             self._check_all()
@@ -142,7 +147,10 @@ class LivenessMonitor:
                     return
         except (OSError, AttributeError) as error:
             logger.info(
-                "the exit of rank %d will be detected only by its pidfd, which is slower: %s", rank, error
+                "if rank %d dies, ftkit will notice it later than usual, because waiting on the shared mutex "
+                "that signals its exit has failed: %s",
+                rank,
+                error,
             )
 
     def _end(self, rank: int, process: _Process) -> None:

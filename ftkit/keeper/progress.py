@@ -108,7 +108,11 @@ def make_progress_memory(num_ranks: int) -> int:
         for rank in range(num_ranks):
             RobustMutex(memory, rank * _SLOT + _MUTEX_AT).make()
     except (OSError, AttributeError) as error:
-        logger.info("process exits will be detected only by pidfds, which is slower: %s", error)
+        logger.info(
+            "if a rank dies, ftkit will notice it later than usual, because the shared mutexes that signal "
+            "an exit could not be created: %s",
+            error,
+        )
     return descriptor
 
 

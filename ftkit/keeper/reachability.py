@@ -273,6 +273,6 @@ def _describe_pair(own: Record, name: str, found: Finding) -> str:
     source, target = (name, own.replica_id) if found.outcome is Outcome.NOT_BACK else (own.replica_id, name)
     return (
         f"{source} cannot connect to {target} at {found.address} ({found.error}), so they do not train "
-        f"together; {own.replica_id} announces {host_of(own.rendezvous)}. If this persists, check "
-        "FTKIT_BIND, FTKIT_ADVERTISE and the firewall on both hosts"
+        f"together. The advertised address of {own.replica_id} is {host_of(own.rendezvous)}. If this "
+        "persists, check FTKIT_BIND, FTKIT_ADVERTISE and the firewall on both hosts"
     )

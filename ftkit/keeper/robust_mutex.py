@@ -82,4 +82,4 @@ class RobustMutex:
 
 def _check(code: int) -> None:
     if code:
-        raise OSError(code, "robust mutex")
+        raise OSError(code, "an operation on a robust pthread mutex failed")

@@ -287,4 +287,4 @@ def test_a_rank_gives_up_after_too_many_failures() -> None:
         greet(rank, FRESH)
         rank.fail("out of memory", own=True)
         go_on(rank)
-    assert "this member itself failed 3 times in a row: out of memory" in rank.gave_up
+    assert "this replica caused 3 failures in a row: out of memory" in rank.gave_up
